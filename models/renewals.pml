@@ -4,7 +4,7 @@
 
 #define ONLY_PROMISED   1
 #define AFTER_GRANT     2
-#define ATTACH_RENEWED  3
+#define EARLIEST_GRANT  3
 #define SUBSET          4
 
 #include "common.pml"
@@ -60,7 +60,6 @@ inline on_claim(item) {
 inline on_grant(item) {
     granted = granted | ONLY(item);
     grant_for[item] = MAX(grant_for[item], claim_for[item]);
-    attached = attached & ~ONLY(item);
     claim[item] = NONE;
     claim_for[item] = 0;
     printf("the grant of item %d arrives\n", item)
@@ -72,12 +71,17 @@ inline rival_takes(item) {
     check(one_holder, !HOLDS(item))
 }
 
+/* The end of all grants: that of the renewal, unless a grant has arrived since it was sent. */
+#define GRANT_END(item) (!HAS(granted, item) -> LEASE \
+    : (HAS(renewed, item) || !ON(EARLIEST_GRANT) -> renewal_for : grant_for[item]))
+#define COMMON_END (GRANT_END(0) < GRANT_END(1) -> GRANT_END(0) : GRANT_END(1))
+
 inline attach(item) {
-    shared_for = (attached == 0 -> renewal_for : shared_for);
+    shared_for = (attached == 0 -> COMMON_END : shared_for);
     attached = attached | ONLY(item)
 }
 
-#define MAY_ATTACH(item) (HAS((ON(ATTACH_RENEWED) -> renewed : granted), item) && renewal_for >= shared_for)
+#define MAY_ATTACH(item) (HAS(granted, item) && COMMON_END >= shared_for)
 
 active [2] proctype item_steps() {
     do
@@ -119,7 +123,7 @@ init {
         renewal == ANSWER ->
         renewed = (ON(AFTER_GRANT) -> renewal_names : granted);
         renewal_for = sent_renewal_for;
-        shared_for = (shared_for > 0 -> MAX(shared_for, renewal_for) : 0);
+        shared_for = (shared_for > 0 -> MAX(shared_for, COMMON_END) : 0);
         end_renewal()
     }
     :: d_step { renewal != NONE -> end_renewal() }

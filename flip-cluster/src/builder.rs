@@ -13,8 +13,8 @@ use crate::cluster::Cluster;
 use crate::error::Error;
 use crate::test::Network;
 
-/// How long a member may be silent before it counts as dead. Its items move when their leases have
-/// run out.
+/// How long a member may be silent before it counts as dead. One that has items gets more time: its
+/// death is known within one lease, and the items move when their leases have run out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Profile {

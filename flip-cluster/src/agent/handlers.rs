@@ -4,7 +4,7 @@
 //! the clock, without asking the node. So the agent calls `renew` after each turn of the event
 //! loop.
 //!
-//! To make that cheap for thousands of items, a lease that every voter has renewed uses
+//! To make that cheap for thousands of items, most leases use
 //! one *shared* expiry, and a single atomic store renews all such leases. The others, such as new
 //! leases, are *unshared*, and are updated one by one.
 
@@ -85,9 +85,11 @@ impl RunningHandlers {
         self.unshared.remove(&item);
     }
 
-    /// Makes the next renewal look at each lease, because a new config may have ended any of them.
-    pub(super) fn unshare_all(&mut self) {
-        self.unshared.extend(self.tasks.keys());
+    /// Makes the next renewal look at a lease that has ended, and that the node may no longer list.
+    pub(super) fn unshare(&mut self, item: ItemId) {
+        if self.tasks.contains_key(&item) {
+            self.unshared.insert(item);
+        }
     }
 
     /// Gives the leases the node's deadlines. If it is too early, returns when to call again.

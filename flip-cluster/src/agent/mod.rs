@@ -52,7 +52,7 @@ use tokio::task::JoinSet;
 
 pub(crate) use self::handle::AgentHandle;
 use self::handlers::RunningHandlers;
-use self::hooks::{HookProgress, Release, UnfinishedHandlers, hook_done};
+use self::hooks::{HookProgress, Release, UnfinishedHandlers, hook_done, item_id};
 use self::metrics::Metrics;
 pub(crate) use self::owners::OwnerSnapshot;
 pub(crate) use self::settings::Settings;
@@ -305,16 +305,19 @@ impl EffectHandler for Agent {
         match effect {
             Effect::Config(new_config) => {
                 self.config = Some(new_config);
-                // The new config may have ended any lease, so the next renewal checks each of them.
-                self.handlers.unshare_all();
                 self.systems_changed = true;
                 self.snapshot.invalidate();
             }
             Effect::Event(event) => {
-                // Events about this node's items need no new snapshot. The owners come from the
-                // facts, also for this member, and a change of those is noticed by its revision.
-                if !matches!(event, Event::Item { .. } | Event::Lease { .. }) {
-                    self.snapshot.invalidate();
+                match event {
+                    // Events about this node's items need no new snapshot. The owners come from the
+                    // facts, also for this member, and a change of those is noticed by its revision.
+                    Event::Item { .. } | Event::Lease { held: true, .. } => {}
+                    Event::Lease { item, held: false } => self.handlers.unshare(item_id(&config, item)),
+                    Event::MemberUp { .. } | Event::MemberDown { .. } | Event::MemberLeft { .. } => {
+                        self.snapshot.invalidate();
+                    }
+                    _ => self.snapshot.note_event(),
                 }
                 self.metrics.count_event(&event);
                 self.log_event(node, &config, &event);

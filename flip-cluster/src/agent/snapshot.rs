@@ -7,7 +7,7 @@
 //!
 //! The node has a *revision* number for the facts, so comparing that shows whether a new snapshot
 //! is needed. For any other change, such as a new config or a member that goes down, the agent
-//! calls `invalidate`.
+//! calls `invalidate` or `note_event`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,9 +30,9 @@ const PER_MEMBER_SNAPSHOT_DELAY: Duration = Duration::from_micros(100);
 pub(super) struct SnapshotState {
     /// The node's revision of all facts; none if the owners are outdated for another reason.
     owners_revision: Option<u64>,
-    /// The hash of the node's view, and the revision of the script facts alone; none if the members
-    /// are outdated for another reason.
-    members_revision: Option<(u64, u64)>,
+    /// The hash of the node's view, the revision of the script facts alone, and whether it has a
+    /// quorum; none if the members are outdated for another reason.
+    members_revision: Option<(u64, u64, bool)>,
     members: MembersByPosition,
     owners: OwnerTable,
     earliest_next: Time,
@@ -43,6 +43,11 @@ impl SnapshotState {
     pub(super) const fn invalidate(&mut self) {
         self.owners_revision = None;
         self.members_revision = None;
+    }
+
+    /// Has the revisions compared after an event, which may have changed the quorum.
+    pub(super) const fn note_event(&mut self) {
+        self.owners_revision = None;
     }
 }
 
@@ -67,7 +72,7 @@ impl Agent {
     pub(super) fn publish(&mut self, node: &Node) {
         let Some(config) = self.config.clone() else { return };
 
-        let members_revision = Some((node.view().digest(), node.script_facts_revision()));
+        let members_revision = Some((node.view().digest(), node.script_facts_revision(), node.has_quorum()));
         if self.snapshot.members_revision != members_revision {
             self.snapshot.members_revision = members_revision;
             self.publish_members(node);

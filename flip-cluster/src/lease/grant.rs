@@ -130,7 +130,7 @@ impl Grant {
 
 /// The state that all leases of a node share.
 pub(crate) struct SharedLeaseState {
-    /// The shared expiry, in nanoseconds. It covers the leases that every voter has renewed.
+    /// The shared expiry, in nanoseconds. It covers the leases whose grants are steady.
     pub(crate) until: AtomicU64,
     pub(crate) reports: mpsc::UnboundedSender<HandlerReport>,
 }

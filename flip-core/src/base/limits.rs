@@ -205,9 +205,9 @@ pub const CHECK_WARM_UP_PERIOD: Duration = Duration::from_secs(1);
 
 /// Quiet time after which an item's drift count (changes by other programs) is reset.
 pub const DRIFT_WINDOW: Duration = Duration::from_secs(60);
-/// Number of items that are processed in one turn. Meanwhile the loop does not read from the
-/// network for some milliseconds.
-pub const MAX_ITEMS_PER_TURN: usize = 4096;
+/// Number of items that are processed in one turn, which takes about a millisecond. Meanwhile the
+/// loop does not read from the network.
+pub const MAX_ITEMS_PER_TURN: usize = 512;
 /// Number of items of one system that are announced again at once. Ten thousand would block the
 /// event loop for so long that other servers declare this one down.
 pub const REANNOUNCE_BATCH_SIZE: usize = 256;

@@ -91,6 +91,11 @@ impl Swim {
         self.runtime.next_deadline()
     }
 
+    /// Sets the least time between the next two probes.
+    pub(crate) const fn set_min_probe_period(&mut self, period: Duration) {
+        self.runtime.min_probe_period = period;
+    }
+
     /// Runs the timers that are due.
     pub fn handle_timeout(&mut self, now: Time) {
         self.runtime.now = now;

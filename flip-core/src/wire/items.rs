@@ -9,6 +9,8 @@ use crate::base::codec;
 
 /// The first feature version that reads an [`ItemMessage`].
 pub(crate) const ITEM_MESSAGE_VERSION: u16 = 5;
+/// The first feature version that reads [`ItemMessage::ReleaseAll`].
+pub(crate) const RELEASE_ALL_VERSION: u16 = 7;
 /// The kind of an [`ItemMessage`] on the wire.
 pub(crate) const ITEM_MESSAGE_KIND: u8 = 40;
 
@@ -18,6 +20,12 @@ pub(crate) enum ItemMessage {
     /// The sender claims these items, which are assigned to it, and asks their holder to release
     /// them.
     HandoverRequest(Vec<u64>),
+    /// The sender's last item is down, and it releases all claims of this session up to this
+    /// counter.
+    ReleaseAll {
+        session: u64,
+        counter: u32,
+    },
 }
 
 /// The changes of a member's facts from sequence number `seq - 1` to `seq`.
@@ -55,12 +63,15 @@ mod tests {
         let changes = vec![ItemFact { item: 7, state: 1, age_ms: 20 }];
         let delta = ItemMessage::Delta(FactsDelta { generation: 3, seq: 9, departing: true, changes });
         let request = ItemMessage::HandoverRequest(vec![7, 8]);
+        let release = ItemMessage::ReleaseAll { session: 7, counter: 8 };
 
-        for (message, bytes) in [(delta, &[0, 3, 9, 1, 1, 7, 1, 20][..]), (request, &[1, 2, 7, 8])] {
+        for (message, bytes) in
+            [(delta, &[0, 3, 9, 1, 1, 7, 1, 20][..]), (request, &[1, 2, 7, 8]), (release, &[2, 7, 8])]
+        {
             assert_eq!(message.encode(), bytes);
             assert_eq!(ItemMessage::decode(bytes), Some(message));
             assert_eq!(ItemMessage::decode(&bytes[..bytes.len() - 1]), None);
         }
-        assert_eq!(ItemMessage::decode(&[2, 0]), None, "a later release has added it");
+        assert_eq!(ItemMessage::decode(&[3, 0]), None, "a later release has added it");
     }
 }

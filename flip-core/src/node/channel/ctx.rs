@@ -175,6 +175,16 @@ impl Ctx {
         self.config.servers.len() > limits::MAX_SMALL_CONFIG_SERVERS
     }
 
+    /// Returns whether a pass over all items takes more than one turn.
+    pub(crate) fn has_many_items(&self) -> bool {
+        self.item_index.len() > limits::MAX_ITEMS_PER_TURN
+    }
+
+    /// Returns whether the cluster has so many servers or items that flip itself may cause stalls.
+    pub(crate) fn can_be_overloaded(&self) -> bool {
+        self.is_large_cluster() || self.has_many_items()
+    }
+
     pub(crate) fn is_voter(&self) -> bool {
         self.config.voters.binary_search(&self.config.me).is_ok()
     }

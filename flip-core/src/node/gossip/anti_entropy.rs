@@ -115,7 +115,7 @@ impl Gossip {
         cx.history.record_digest_comparison(cx.hash_of(server), differs, cx.now);
 
         // In a large cluster some news is nearly always on its way, and the whole state is long.
-        let min_duration = if cx.is_large_cluster() { limits::STALE_FACTS_TIMEOUT } else { Duration::ZERO };
+        let min_duration = if cx.can_be_overloaded() { limits::STALE_FACTS_TIMEOUT } else { Duration::ZERO };
         let keeps_differing = self.sync.has_differed_for(differs, min_duration, cx.now);
 
         // No digest covers *flaps*, the recent verdicts that prolong a server's hold-down. A server

@@ -82,7 +82,7 @@ impl Gossip {
     /// Asks for a server's facts now or after a backoff, and again until they are there.
     fn fetch_facts(&mut self, cx: &mut Ctx, members: &Membership, server: usize) {
         // The backoff is half of the time for which the facts have been missing, within the bounds.
-        // `overload_factor` is 1, except in a large cluster that is short of processor time.
+        // `overload_factor` is 1, unless this node is short of processor time.
         let missing_for = self.facts_missing_for(server, cx.now).unwrap_or_default();
         let backoff =
             (missing_for / 2).max(MIN_REQUEST_BACKOFF * members.overload_factor(cx)).min(MAX_REQUEST_BACKOFF);

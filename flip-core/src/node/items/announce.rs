@@ -258,6 +258,10 @@ mod tests {
             while let Some(call) = self.hooks.pop() {
                 ended.push((call.action, call.item.item));
                 self.feed(Input::HookDone { hook: call.id, result: Ok(()) });
+                // With many items, steps wait for a timer.
+                while self.hooks.is_empty() && self.node.poll_timeout() <= Some(self.now) {
+                    self.feed(Input::Timeout);
+                }
             }
             ended.sort_by_key(|(_, item)| *item);
             ended
@@ -328,6 +332,7 @@ mod tests {
         let many = 2 * limits::REANNOUNCE_BATCH_SIZE + 1;
         let mut single = SingleNode::new(many);
         single.announce(None).unwrap();
+        single.feed(Input::Timeout);
         assert_eq!(single.hooks.len(), limits::REANNOUNCE_BATCH_SIZE);
         let first = single.hooks.remove(0);
         single.feed(Input::HookDone { hook: first.id, result: Ok(()) });

@@ -20,7 +20,8 @@ impl Items {
     /// Computes placement now, unless the last computation was a moment ago. In that case a timer
     /// computes it once for all requests that arrive meanwhile.
     pub(crate) fn request_placement(&mut self, base: &mut LowerLayers) {
-        if base.cx.now < self.table.next_placement {
+        // With many items, the datagrams that wait come first.
+        if base.cx.now < self.table.next_placement || base.cx.has_many_items() {
             base.cx.timers.set_earlier(NodeTimer::DeferredPlacement, self.table.next_placement);
         } else {
             self.compute_placement(base);
@@ -36,7 +37,7 @@ impl Items {
     pub(crate) fn compute_placement(&mut self, base: &mut LowerLayers) {
         base.cx.timers.cancel(NodeTimer::DeferredPlacement);
         self.table.is_placement_pending = false;
-        // The factor is 1, except in a large cluster whose nodes are short of processor time.
+        // The factor is 1, unless this node is short of processor time.
         self.table.next_placement =
             base.cx.now + placement_interval(&base.cx) * base.members.overload_factor(&base.cx);
 

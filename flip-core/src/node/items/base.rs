@@ -5,6 +5,8 @@
 //! up, `gossip` what they have published about their items, and `leases` which items a majority of
 //! the voters has granted to this node.
 
+use std::time::Duration;
+
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
@@ -45,6 +47,25 @@ impl LowerLayers {
     pub(crate) fn may_hold(&self, at: ItemRef, now: Time) -> bool {
         let Self { cx, members, gossip, leases } = self;
         leases.lease_allows_holding(cx, at, now) || leases.awaits_first_lease(cx, members, gossip, at, now)
+    }
+
+    /// Returns whether the renewals of a server are its heartbeat. A server without items sends
+    /// none.
+    pub(crate) fn has_heartbeat(&self, server: usize) -> bool {
+        let facts = self.gossip.current_facts(&self.members, server);
+        self.leases.has_heartbeat && facts.is_some_and(|facts| !facts.held.is_empty())
+    }
+
+    /// Slows the probes of the SWIM layer down to one in a lease while all members have a
+    /// heartbeat.
+    pub(crate) fn pace_swim_probes(&mut self) {
+        if self.members.swim.poll_timeout().is_none_or(|due| self.cx.now < due) {
+            return;
+        }
+
+        let mut up = (0..self.cx.config.servers.len()).filter(|server| self.members.view.is_up(*server));
+        let have_all = self.leases.has_heartbeat && up.all(|server| self.has_heartbeat(server));
+        self.members.swim.set_min_probe_period(if have_all { self.cx.config.lease } else { Duration::ZERO });
     }
 
     /// Sets a timer to run the state machine of a waiting item again after the retry interval.

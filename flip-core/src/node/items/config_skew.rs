@@ -110,5 +110,5 @@ impl Items {
 
 /// Returns the time from which stranded items may be inherited; see [`Items::may_inherit`].
 fn inheritance_start(cx: &Ctx) -> Time {
-    if cx.is_large_cluster() { cx.config_changed_at + CONFIG_SKEW_DELAY } else { Time::ZERO }
+    if cx.can_be_overloaded() { cx.config_changed_at + CONFIG_SKEW_DELAY } else { Time::ZERO }
 }

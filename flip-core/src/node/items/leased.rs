@@ -59,9 +59,7 @@ impl Items {
         let me = base.cx.config.me;
         let voters = base.cx.lease_granters();
         for voter in &voters {
-            // A voter that has granted none of this node's claims, such as a new one, has to get
-            // them all.
-            base.leases.resync_new_voter(&base.members, *voter, me, base.cx.now);
+            base.leases.claim_missing_grants(&base.cx, &base.members, *voter);
         }
 
         // Renewals come first: a voter that falls behind has to keep the leases that exist.
@@ -131,7 +129,7 @@ impl Items {
         let state = self.local_state(at);
         let is_settled = has_lease && state == ItemState::Active;
         if is_settled {
-            base.leases.try_attach(position, now);
+            base.leases.try_attach(&base.cx, position);
         }
 
         let mut release_at = None;
@@ -166,7 +164,7 @@ impl Items {
 
         let has_many_items = base.cx.item_index.len() > limits::MAX_SMALL_CONFIG_ITEMS;
         if has_many_items && !self.table.hooks.is_empty() {
-            // The factor is 1, unless this is a large cluster that is overloaded.
+            // The factor is 1, unless this node is overloaded.
             let delay = RELEASE_BATCH_DELAY * base.members.overload_factor(&base.cx);
             base.cx.timers.set_earlier(NodeTimer::Lease, base.cx.now + delay);
         } else {
@@ -176,6 +174,7 @@ impl Items {
 
     /// Tells the voters, and the servers to which the items belong, that items are gone from here.
     pub(crate) fn send_releases(&mut self, base: &mut LowerLayers) {
+        base.leases.combine_releases(&base.cx, &base.members);
         let holders: Vec<_> =
             base.leases.pending_releases.iter().map(|release| self.next_holders(base, release)).collect();
         base.leases.send_releases(&mut base.cx, &holders);
@@ -259,12 +258,15 @@ fn next_lease_round(
 ) -> Option<Time> {
     let LowerLayers { cx, members, leases, .. } = base;
     let has_claims = leases.holder.count() > 0;
-    let interval = leases.renewal_interval();
-    let renewals = voters.filter_map(|voter| leases.next_renewal(members, voter, interval));
+    let interval = leases.renewal_interval(cx);
+    let renewals = voters.filter_map(|voter| leases.next_renewal(cx, members, voter));
+    let renewals = renewals.chain(leases.next_round(cx, members));
 
     // The node notices that it was paused by a timer that fires late. If all servers probe each
-    // other, the probe timers serve for that. Otherwise a holder needs this timer.
-    let needs_watchdog = !members.is_full_mesh(cx) && (has_claims || next_refresh.is_some());
+    // other, the probe timers serve for that. Otherwise a holder needs this timer, unless the
+    // voters wait for most of its lease.
+    let needs_watchdog =
+        !members.is_full_mesh(cx) && !leases.has_heartbeat && (has_claims || next_refresh.is_some());
     let other_work = [
         next_refresh,
         // Unsettled leases and pending releases need attention at every tick.
@@ -275,13 +277,8 @@ fn next_lease_round(
     let at_least_a_tick_later =
         renewals.chain(other_work.into_iter().flatten()).map(|due| due.max(cx.now + leases.tick_interval()));
 
-    // Only a claim may be sent sooner than a tick from now. But a large cluster sends claims in
-    // batches, so a retry there waits for the next batch.
-    let next_batch = leases.next_claim_batch(cx, members).unwrap_or_default();
-    let retries = leases.pending_claims.values().map(|claim| claim.retry_at);
-    let claims = retries.filter(|next| *next > cx.now).map(|next| next.max(next_batch));
-
-    at_least_a_tick_later.chain(claims).min()
+    // Only a claim may be sent sooner than a tick from now.
+    at_least_a_tick_later.chain(leases.next_claims_at(cx.now)).min()
 }
 
 #[cfg(test)]
@@ -304,6 +301,29 @@ mod tests {
         cluster.run(Duration::from_secs(20));
         assert_eq!(cluster.holders().len(), 1);
         cluster
+    }
+
+    /// The lease timer visits each claim that is pending or has its own deadline.
+    #[test]
+    fn leases_cost_nothing_each_while_a_voter_is_down_and_it_grants_them_when_it_is_back() {
+        const ITEMS: usize = 30;
+        let mut cluster = TestCluster::fixed_config("abc", |config| {
+            config.timing.mature = Duration::from_secs(600);
+            config.systems[0].items = testing::items(ITEMS);
+            config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = IsolationPolicy::Drop);
+        });
+        cluster.run(Duration::from_secs(10));
+        cluster.cut_off(&[2]);
+        cluster.run(Duration::from_secs(10));
+
+        let leases = &cluster.nodes[0].parts.base.leases;
+        assert_eq!((leases.held_count(), leases.holder.granted_count(2)), (ITEMS / 2, ITEMS / 3));
+        assert!(leases.pending_claims.is_empty() && leases.shared.detached().is_empty());
+
+        cluster.heal();
+        cluster.run(Duration::from_secs(10));
+        let leases = &cluster.nodes[0].parts.base.leases;
+        assert_eq!((leases.held_count(), leases.holder.granted_count(2)), (ITEMS / 2, ITEMS / 2));
     }
 
     /// Lets a minute pass, and returns how many times a second a timer woke a node.

@@ -11,7 +11,8 @@
 //!   and a limited number of announcements. Many waiting items may turn out to need no hook, so
 //!   they are spread over several turns too.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::base::event::ItemState;
@@ -23,6 +24,14 @@ use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::rules::lease::ItemIndex;
+
+/// A node counts as overloaded if steps have been waiting for this long without a break.
+const MAX_BACKLOG_AGE: Duration = Duration::from_millis(500);
+
+/// With many items, only so many steps follow an input at once. Renewals wait in the socket behind
+/// other datagrams, so each of those has to be cheap.
+const MAX_STEPS_PER_INPUT: usize = 16;
 
 /// The items that need a step. If there are many, each turn takes only some of them.
 #[derive(Debug, Default)]
@@ -31,13 +40,15 @@ pub(crate) struct StepQueue {
     is_sweep_requested: bool,
     /// Single items that need a step.
     due: BTreeSet<ItemRef>,
-    /// The rest of a sweep.
-    sweep_remaining: VecDeque<ItemRef>,
+    /// The rest of a sweep, as positions in the `ItemIndex`.
+    sweep_remaining: Range<usize>,
     /// The next batch of a large sweep may run.
     is_next_batch_allowed: bool,
     /// Number of items that have had their step in this turn because a slot was free. Once it has
     /// reached the limit, only the next batch resets it.
     dequeued: usize,
+    /// Since when each turn has left steps to the next.
+    behind_since: Option<Time>,
     /// The time of the present turn.
     now: Time,
     /// The earliest time for the next sweep.
@@ -79,8 +90,8 @@ impl Items {
     /// node handles no messages during a turn, so a long one would look like a failure.
     pub(crate) fn step_due_items(&mut self, base: &mut LowerLayers) {
         if self.table.queue.is_due(base.cx.config.item_count()) {
-            let all = base.cx.item_refs();
-            let mut next = self.table.queue.next_batch(all, base.members.overload_factor(&base.cx));
+            let mut next =
+                self.table.queue.next_batch(&base.cx.item_index, base.members.overload_factor(&base.cx));
             if base.cx.item_index.len() > limits::MAX_SMALL_CONFIG_ITEMS {
                 next.retain(|at| !self.can_skip_step(base, *at));
             }
@@ -139,10 +150,18 @@ impl Items {
     /// Leaves the steps that are still needed to a later turn, so that other inputs come first.
     pub(crate) fn schedule_next_batch(&mut self, base: &mut LowerLayers) {
         let has_pending_steps = self.table.queue.pending_step_count(base.cx.config.item_count()) > 0;
-        if has_pending_steps || !self.table.queue.may_dequeue() {
-            base.cx.timers.set_earlier(NodeTimer::ContinueSteps, base.cx.now);
-        } else if let Some(at) = self.table.queue.postponed_sweep_start() {
-            base.cx.timers.set_earlier(NodeTimer::ContinueSteps, at);
+        if !has_pending_steps && self.table.queue.may_dequeue() {
+            self.table.queue.behind_since = None;
+            if let Some(at) = self.table.queue.postponed_sweep_start() {
+                base.cx.timers.set_earlier(NodeTimer::ContinueSteps, at);
+            }
+            return;
+        }
+
+        base.cx.timers.set_earlier(NodeTimer::ContinueSteps, base.cx.now);
+        base.leases.note_backlog(&mut base.cx);
+        if base.cx.now > *self.table.queue.behind_since.get_or_insert(base.cx.now) + MAX_BACKLOG_AGE {
+            base.members.expect_load(base.cx.now);
         }
     }
 }
@@ -164,6 +183,7 @@ impl StepQueue {
             sweep_remaining,
             is_next_batch_allowed: _,
             dequeued: _,
+            behind_since: _,
             now: _,
             next_sweep,
             systems: system_queues,
@@ -177,7 +197,7 @@ impl StepQueue {
         }
 
         due.clear();
-        sweep_remaining.clear();
+        *sweep_remaining = 0..0;
         *is_sweep_requested = true;
         *next_sweep = Time::ZERO;
     }
@@ -221,8 +241,14 @@ impl StepQueue {
     /// only when the timer `ContinueSteps` has allowed the next batch.
     pub(crate) fn is_due(&self, items: usize) -> bool {
         let steps = self.pending_step_count(items);
-        (self.is_sweep_due() || steps > 0)
-            && (steps <= limits::MAX_ITEMS_PER_TURN || self.is_next_batch_allowed)
+        let at_once =
+            if items > limits::MAX_ITEMS_PER_TURN { MAX_STEPS_PER_INPUT } else { limits::MAX_ITEMS_PER_TURN };
+        (self.is_sweep_due() || steps > 0) && (steps <= at_once || self.is_next_batch_allowed)
+    }
+
+    /// Returns whether the last turn has left steps to the next.
+    pub(crate) const fn is_behind(&self) -> bool {
+        self.behind_since.is_some()
     }
 
     /// Returns whether the last sweep has ended.
@@ -233,11 +259,11 @@ impl StepQueue {
     /// Returns the items that have their step in this turn. `all` are the items of the config.
     /// `overload_factor` lengthens the pause between sweeps in an overloaded cluster, and is
     /// otherwise 1.
-    fn next_batch(&mut self, all: impl Iterator<Item = ItemRef>, overload_factor: u32) -> Vec<ItemRef> {
+    fn next_batch(&mut self, all: &ItemIndex, overload_factor: u32) -> Vec<ItemRef> {
         self.is_next_batch_allowed = false;
         if self.is_sweep_due() && self.sweep_remaining.is_empty() {
             self.is_sweep_requested = false;
-            self.sweep_remaining = all.collect();
+            self.sweep_remaining = 0..all.len();
             self.next_sweep = self.now + sweep_interval(self.sweep_remaining.len()) * overload_factor;
 
             // A sweep that fits into this turn covers the singly scheduled and the waiting items.
@@ -256,7 +282,7 @@ impl StepQueue {
         {
             next.push(at);
         }
-        next.extend(self.sweep_remaining.drain(..self.sweep_remaining.len().min(limits::MAX_ITEMS_PER_TURN)));
+        next.extend(self.sweep_remaining.by_ref().take(limits::MAX_ITEMS_PER_TURN).map(|at| all.item(at)));
         next
     }
 
@@ -349,6 +375,13 @@ mod tests {
     use crate::testing;
     use crate::testing::cluster::{MS, TestCluster};
 
+    fn index_of(items: usize) -> ItemIndex {
+        let mut config = testing::config("a", "a");
+        config.systems.truncate(1);
+        config.systems[0].items = testing::items(items);
+        ItemIndex::new(&config)
+    }
+
     #[test]
     #[ignore = "sim"]
     fn none_of_many_items_is_passed_over() {
@@ -380,29 +413,30 @@ mod tests {
     fn many_items_are_stepped_in_batches() {
         let many = 2 * limits::MAX_ITEMS_PER_TURN + 1;
         let all = || (0..many).map(|item| ItemRef { system: 0, item });
+        let index = index_of(many);
         let mut queue = StepQueue::new(1);
         assert!(!queue.is_due(many), "others have their turn first");
         queue.allow_next_batch();
         assert!(queue.is_due(many));
-        let mut stepped = queue.next_batch(all(), 1);
+        let mut stepped = queue.next_batch(&index, 1);
         assert!(stepped.len() == limits::MAX_ITEMS_PER_TURN && !queue.is_sweep_done() && !queue.is_due(many));
         // An item that changes meanwhile does not wait for the others. A new round over all items
         // begins after this one.
         queue.schedule(stepped[0]);
         queue.schedule_all();
         queue.allow_next_batch();
-        let next = queue.next_batch(all(), 1);
+        let next = queue.next_batch(&index, 1);
         assert_eq!(next[0], stepped[0]);
         stepped.extend(&next[1..]);
         queue.allow_next_batch();
-        stepped.extend(queue.next_batch(all(), 1));
+        stepped.extend(queue.next_batch(&index, 1));
         assert!(stepped.into_iter().eq(all()) && !queue.is_due(many));
         assert_eq!(queue.postponed_sweep_start(), Some(Time::ZERO + sweep_interval(many)));
         queue.begin_turn(Time::ZERO + sweep_interval(many));
         let last = ItemRef { system: 0, item: many - 1 };
         queue.schedule(last);
         queue.allow_next_batch();
-        let next = queue.next_batch(all(), 1);
+        let next = queue.next_batch(&index, 1);
         assert!(next[0] == last && next.len() == 1 + limits::MAX_ITEMS_PER_TURN);
     }
 
@@ -410,7 +444,7 @@ mod tests {
     fn few_items_are_stepped_at_once() {
         let mut queue = StepQueue::new(1);
         assert!(queue.is_due(0), "even if there are none");
-        assert_eq!(queue.next_batch(std::iter::empty(), 1), []);
+        assert_eq!(queue.next_batch(&index_of(0), 1), []);
         assert!(queue.is_sweep_done() && !queue.is_due(0));
     }
 }

@@ -1,13 +1,13 @@
 //! Handles the voters' answers to this node's claims. A voter grants or refuses each item, and the
 //! grants of a quorum are a lease.
 //!
-//! A claim is *pending*, and is repeated, until all voters have granted it. A claim that cannot
+//! A claim is *pending*, and is repeated, until the voters have granted it. A claim that cannot
 //! become a lease is given up, and begins anew after a random pause. This file schedules these
 //! attempts, whereas `self.holder` counts the grants and computes until when each lease is valid.
 //!
 //! A `position` is an item's index in `ItemIndex`. Many leases share one deadline, so that a
-//! renewal need not touch each of them (`shared.rs`). An answer changes the grants of a single
-//! claim, so that claim is first *detached* from the shared deadline.
+//! renewal need not touch each of them (`shared.rs`). A claim that loses a grant is first
+//! *detached* from the shared deadline.
 
 use std::time::Duration;
 
@@ -30,35 +30,27 @@ impl NodeLeases {
         if grant.session != self.holder.session() || sent < self.disks_changed_at {
             return;
         }
-        self.note_round_trip(voter, sent, cx.now);
-        // Renewals to this voter were postponed while it had claims to answer.
-        self.renewals.entry(voter).or_default().claims_sent_at = None;
+        self.on_claims_answered(cx, voter, sent);
 
         for &(id, counter) in &grant.granted {
-            let id = ItemId(id);
-            let Some(position) = cx.item_index.find(id) else { continue };
-            self.detach(position);
-            self.holder.answered(voter, (position, id), counter, sent, ClaimResponse::Granted, cx.now);
+            let Some(position) = cx.item_index.find(ItemId(id)) else { continue };
+            self.record_answer(cx, voter, (position, counter), sent, ClaimResponse::Granted);
             self.on_item_granted(cx, voter, position);
         }
 
         for &(id, counter, wait_ms) in &grant.refused {
-            let id = ItemId(id);
-            let Some(position) = cx.item_index.find(id) else { continue };
-            self.detach(position);
-            self.holder.answered(voter, (position, id), counter, sent, ClaimResponse::Refused, cx.now);
+            let Some(position) = cx.item_index.find(ItemId(id)) else { continue };
+            self.record_answer(cx, voter, (position, counter), sent, ClaimResponse::Refused);
             self.on_item_refused(cx, voter, position, Duration::from_millis(wait_ms.into()));
         }
     }
 
     fn on_item_granted(&mut self, cx: &mut Ctx, voter: usize, position: usize) {
         let id = cx.item_index.id(position);
-        self.record_first_grant(position, ClaimResponse::Granted, cx.now);
         self.confirm_or_extend_token(cx, position);
 
         cx.history.record_claim_response(id, cx.hash_of(voter), None, cx.now);
         cx.counters.leases.got += 1;
-        cx.changes.step_items.push(id);
 
         // While the set of voters changes, the new voters may be asked only after a quorum of the
         // former voters has granted the item. If that quorum is there and the lease is not, the
@@ -74,7 +66,6 @@ impl NodeLeases {
         let id = cx.item_index.id(position);
         cx.history.record_claim_response(id, cx.hash_of(voter), Some(wait), cx.now);
         cx.counters.leases.denied += 1;
-        cx.changes.step_items.push(id);
         if !self.is_claimed(position) {
             return;
         }
@@ -93,12 +84,33 @@ impl NodeLeases {
         cx.timers.set_earlier(NodeTimer::Lease, pending.retry_at);
     }
 
-    /// Records when a claim got its first grant. `stalled_claims` measures its timeout from then.
-    pub(crate) fn record_first_grant(&mut self, position: usize, answer: ClaimResponse, now: Time) {
-        if answer == ClaimResponse::Granted
-            && let Some(pending) = self.pending_claims.get_mut(&position)
-        {
-            pending.first_granted_at.get_or_insert(now);
+    /// Records a voter's answer to the claim with this counter, which was sent at `sent`.
+    pub(super) fn record_answer(
+        &mut self,
+        cx: &mut Ctx,
+        voter: usize,
+        (position, counter): (usize, u32),
+        sent: Time,
+        answer: ClaimResponse,
+    ) {
+        let id = cx.item_index.id(position);
+        let is_granted = answer == ClaimResponse::Granted;
+        let had_granted = self.holder.has(voter, position);
+        if had_granted && !is_granted {
+            self.detach(position);
+        }
+        self.holder.answered(voter, (position, id), counter, sent, answer, cx.now);
+
+        if !self.shared.is_attached(position) {
+            // The item may have got its lease, or lost it.
+            cx.changes.step_items.push(id);
+        } else if is_granted && !had_granted {
+            self.shared.regroup(&self.holder, position);
+        }
+
+        // `stalled_claims` measures its timeout from the first grant.
+        if is_granted && let Some(pending) = self.pending_claims.get_mut(&position) {
+            pending.first_granted_at.get_or_insert(cx.now);
         }
     }
 
@@ -114,6 +126,7 @@ impl NodeLeases {
             // The first grant is old, the item has no address in this host's kernel, it is still
             // claimed (it has an epoch), and it has no valid lease.
             let is_split = pending.first_granted_at.is_some_and(|since| now.since(since) > timeout)
+                && !self.shared.is_attached(position)
                 && !self.kernel_lifetimes.contains_key(&position)
                 && self.holder.epoch(position).is_some()
                 && self.holder.deadline(position).is_none_or(|deadline| deadline <= now);

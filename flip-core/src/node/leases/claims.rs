@@ -1,5 +1,6 @@
 //! Sends this node's claims to the voters. The grants of a quorum are a lease. A claim is
-//! *pending*, and is repeated with backoff, until all voters have granted it.
+//! *pending*, and is repeated with backoff, until it is a lease that all voters that are up have
+//! granted. A *window* limits how many are under way (`window.rs`).
 //!
 //! The lease timer calls `NodeLeases::send_claims`. A voter answers in `grants.rs`, and
 //! `claim_answers.rs` handles the answer. A node that is a voter asks itself without a message.
@@ -12,6 +13,8 @@
 //! - Granted claims are not sent again, but extended by *renewals* (`renewals.rs`), which carry
 //!   only a checksum of them. A voter that has another checksum gets all claims again (a *resync*).
 
+use std::time::Duration;
+
 use rand::RngExt;
 
 use crate::base::id::ItemId;
@@ -19,7 +22,7 @@ use crate::base::quorum::majority;
 use crate::base::time::Time;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::addresses::{ClaimDatagram, ItemClaim};
-use crate::node::leases::{FAST_RETRY_INTERVAL, NodeLeases};
+use crate::node::leases::{FAST_RETRY_INTERVAL, NodeLeases, PendingClaim};
 use crate::node::membership::Membership;
 use crate::rules::lease::{ClaimDecision, ClaimResponse};
 use crate::wire::message::{Claim, Message};
@@ -35,23 +38,15 @@ const MAX_DOUBLINGS: u32 = 3;
 /// How often a claim is repeated quickly after the former holder has released the item.
 const FAST_RETRY_COUNT: u32 = 4;
 
-/// The last claims that this node has sent.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct ClaimBatch {
-    sent_at: Time,
-    /// How many batches before it got no answer from a majority.
-    unanswered: u32,
-}
-
 impl NodeLeases {
     /// Sends the claims that are due to the voters that have not granted them, and all claims to
     /// voters that disagreed with a renewal.
     pub(crate) fn send_claims(&mut self, cx: &mut Ctx, members: &Membership) {
-        let due = self.take_due_claims(cx, members);
+        let due = self.take_due_claims(cx);
         self.propose_token(cx, &due);
 
         if !self.voters_to_resync.is_empty() {
-            let claimed: Vec<_> = self.holder.claimed().collect();
+            let claimed: Vec<_> = self.shared.claims().collect();
             for voter in std::mem::take(&mut self.voters_to_resync) {
                 self.claim_from(cx, members, voter, &claimed);
             }
@@ -70,38 +65,52 @@ impl NodeLeases {
                 .collect();
             self.claim_from(cx, members, voter, &not_granted);
         }
-        self.slow_down_granted_claims(cx);
+
+        let mut up_voters = cx.voter_rule().counted_granters(&cx.config);
+        up_voters.retain(|voter| *voter == cx.config.me || members.view.is_up(*voter));
+        for position in &due {
+            self.complete_or_slow_down(cx, &up_voters, *position);
+        }
+
+        // A batch that only a minority has got waits for no answer.
+        if !self.has_majority_answered_claims(cx) {
+            self.claim_window.on_sent(due.len(), self.claim_timeout(cx).max(self.tick_interval()), cx.now);
+        }
+    }
+
+    /// Returns how long the answers to a claim can take.
+    fn claim_timeout(&self, cx: &Ctx) -> Duration {
+        (2 * self.quorum_round_trip(cx)).min(self.lease / 4)
     }
 
     /// Returns the claims that are to be sent now, and schedules their next attempts.
-    fn take_due_claims(&mut self, cx: &mut Ctx, members: &Membership) -> Vec<usize> {
-        if self.pending_claims.is_empty() {
-            return Vec::new();
-        }
-        if let Some(next) = self.next_claim_batch(cx, members).filter(|next| cx.now < *next) {
-            cx.timers.set_earlier(NodeTimer::Lease, next);
-            return Vec::new();
-        }
+    fn take_due_claims(&mut self, cx: &mut Ctx) -> Vec<usize> {
+        let room = self.claim_window.room(cx.now);
+        let (earlier, later) = (..self.next_claim, self.next_claim..);
+        let in_turn = self.pending_claims.range(later).chain(self.pending_claims.range(earlier));
+        let due = in_turn.filter(|(position, claim)| claim.retry_at <= cx.now && self.is_claimed(**position));
+        let due: Vec<_> = due.map(|(position, _)| *position).take(room).collect();
+        let Some(last) = due.last() else { return due };
+        self.next_claim = if due.len() == room { last + 1 } else { 0 };
 
         let tick = self.tick_interval();
         // No claim is repeated before its answers can have arrived. So the time until the next
         // attempt is `max(pause, timeout)`, where `pause` is the backoff that is chosen below.
-        let timeout = (2 * self.quorum_round_trip(cx)).min(self.lease / 4);
+        let timeout = self.claim_timeout(cx);
         // All claims get the same jitter, so that they stay in the same datagrams.
         let mut jitter = None;
 
-        let mut due = Vec::new();
-        for (position, pending) in &mut self.pending_claims {
-            if pending.retry_at > cx.now || self.holder.epoch(*position).is_none() {
-                continue;
-            }
-            due.push(*position);
+        for position in &due {
+            let Some(pending) = self.pending_claims.get_mut(position) else { continue };
+            self.shared.insert(*position);
 
             let doublings = (pending.attempts / ATTEMPTS_PER_DOUBLING).min(MAX_DOUBLINGS);
+            // The attempt at the end of a refusal should succeed, so its loss must not cost long.
+            let has_refusal_ended = pending.refused_until.take_if(|until| *until <= cx.now).is_some();
             let pause = if pending.fast_retries > 0 {
                 pending.fast_retries -= 1;
                 FAST_RETRY_INTERVAL
-            } else if doublings == 0 {
+            } else if doublings == 0 || has_refusal_ended {
                 tick
             } else {
                 let jitter = *jitter.get_or_insert_with(|| cx.rng.random_range(0.75..1.0));
@@ -110,27 +119,58 @@ impl NodeLeases {
             pending.attempts = pending.attempts.saturating_add(1);
             pending.retry_at = cx.now + pause.max(timeout);
         }
-
-        if !due.is_empty() {
-            let unanswered =
-                if self.has_majority_answered_claims(cx) { 0 } else { self.claim_batch.unanswered + 1 };
-            self.claim_batch = ClaimBatch { sent_at: cx.now, unanswered };
-        }
         due
     }
 
-    /// Returns the earliest time for the next batch of claims in a large cluster; none in a small
-    /// one, which has no such limit. A node waits for one round trip if a majority has answered its
-    /// last batch, and otherwise backs off. So voters that fall behind get fewer claims instead of
-    /// more.
-    pub(crate) fn next_claim_batch(&self, cx: &Ctx, members: &Membership) -> Option<Time> {
-        let pause = if self.has_majority_answered_claims(cx) {
-            self.quorum_round_trip(cx).max(FAST_RETRY_INTERVAL)
-        } else {
-            let backoff = 2u32.pow(self.claim_batch.unanswered.min(MAX_DOUBLINGS));
-            self.tick_interval() * backoff * members.overload_factor(cx)
-        };
-        cx.is_large_cluster().then(|| self.claim_batch.sent_at + pause.min(self.lease / 2))
+    /// Returns when the next claims are to be sent; none if there are none.
+    pub(crate) fn next_claims_at(&self, now: Time) -> Option<Time> {
+        // A claim that was given up has no epoch, and its item's timer makes the next one.
+        let sendable = self
+            .pending_claims
+            .iter()
+            .filter(|(position, claim)| claim.retry_at > now || self.is_claimed(**position));
+        let mut next = None;
+        for (_, claim) in sendable {
+            next = Some(next.map_or(claim.retry_at, |next: Time| next.min(claim.retry_at)));
+            if claim.retry_at <= now {
+                break;
+            }
+        }
+
+        // Other inputs come between two batches.
+        Some(next?.max(self.claim_window.full_until().unwrap_or(now)).max(now + Duration::from_micros(1)))
+    }
+
+    /// Notes that a voter has answered claims that were sent at `sent`.
+    pub(super) fn on_claims_answered(&mut self, cx: &mut Ctx, voter: usize, sent: Time) {
+        self.note_round_trip(voter, sent, cx.now);
+        self.renewals.entry(voter).or_default().claims_sent_at.take_if(|last| *last <= sent);
+        if !self.has_majority_answered_claims(cx) {
+            return;
+        }
+
+        if self.claim_window.full_until().is_some() {
+            cx.timers.set_earlier(NodeTimer::Lease, cx.now);
+        }
+        self.claim_window.on_answered(self.is_majority_late(cx));
+    }
+
+    /// Returns whether the voters' answers take so much of a lease that renewals may be at risk.
+    pub(super) fn is_majority_late(&self, cx: &Ctx) -> bool {
+        self.quorum_round_trip(cx) > self.lease / 8
+    }
+
+    /// Makes the claims pending that a voter lacks because it was down, or is new.
+    pub(crate) fn claim_missing_grants(&mut self, cx: &Ctx, members: &Membership, voter: usize) {
+        // Pending claims go to that voter anyway.
+        let lacks_some = self.holder.granted_count(voter) + self.pending_claims.len() < self.holder.count();
+        if !lacks_some || !members.view.is_up(voter) && voter != cx.config.me {
+            return;
+        }
+
+        for position in self.holder.claimed().filter(|position| !self.holder.has(voter, *position)) {
+            self.pending_claims.entry(position).or_insert(PendingClaim::new(cx.now));
+        }
     }
 
     /// Returns whether a majority of the voters has answered the last claims that it got.
@@ -189,11 +229,6 @@ impl NodeLeases {
 
         for position in items {
             let Some(epoch) = self.holder.epoch(*position) else { continue };
-            // Leases whose grants do not change share one deadline, so that a renewal need not
-            // touch each of them. The grants of this one are about to change, so it gets its own
-            // deadline.
-            self.detach(*position);
-
             let id = cx.item_index.id(*position);
             let addresses = self.addresses.ids(cx, *position);
             let claim = ItemClaim { position: *position, claimant: me, epoch, lease: self.lease, addresses };
@@ -206,8 +241,7 @@ impl NodeLeases {
             };
 
             cx.history.record_claim_response(id, cx.hash_of(me), retry_after, cx.now);
-            self.holder.answered(me, (*position, id), epoch.counter, cx.now, answer, cx.now);
-            self.record_first_grant(*position, answer, cx.now);
+            self.record_answer(cx, me, (*position, epoch.counter), cx.now, answer);
 
             if let Some(wait) = retry_after
                 && let Some(pending) = self.pending_claims.get_mut(position)
@@ -218,33 +252,22 @@ impl NodeLeases {
                 pending.retry_at = pending.retry_at.min(refused_until);
                 cx.timers.set_earlier(NodeTimer::Lease, pending.retry_at);
             }
-            // The item layer has to look at the item again, which may have its lease now.
-            cx.changes.step_items.push(id);
         }
     }
 
-    /// Stops sending the claims that all voters have granted. A claim that only a quorum has
-    /// granted is repeated every quarter of a lease, and also as soon as a voter's refusal ends.
-    /// The missing grant is urgent in a rolling restart: the next voter may stop right after the
-    /// previous one has begun to grant again, and the lease then depends on the previous one.
-    fn slow_down_granted_claims(&mut self, cx: &Ctx) {
-        let voters = cx.voter_rule().counted_granters(&cx.config);
-        // Tokens exist only if the servers have agreed on a voter set.
-        let has_token =
-            |position: usize| cx.voting.set().is_none() || self.tokens[position].confirmed.is_some();
-        self.pending_claims.retain(|position, _| {
-            let is_complete =
-                has_token(*position) && voters.iter().all(|voter| self.holder.has(*voter, *position));
-            !is_complete
-        });
+    /// Stops sending a lease's claim if all of `voters` have granted it. Otherwise it is
+    /// repeated every quarter of a lease, and also as soon as a voter's refusal ends. The missing
+    /// grant is urgent in a rolling restart: the next voter may stop right after the previous one
+    /// has begun to grant again, and the lease then depends on the previous one.
+    fn complete_or_slow_down(&mut self, cx: &Ctx, voters: &[usize], position: usize) {
+        let is_leased = self.has_token(cx, position) && self.holder.deadline(position) > Some(cx.now);
+        if !is_leased {
+            return;
+        }
 
-        for (position, pending) in &mut self.pending_claims {
-            let is_leased = has_token(*position)
-                && self.holder.deadline(*position).is_some_and(|deadline| deadline > cx.now);
-            if !is_leased || pending.retry_at <= cx.now {
-                continue;
-            }
-
+        if voters.iter().all(|voter| self.holder.has(*voter, position)) {
+            self.pending_claims.remove(&position);
+        } else if let Some(pending) = self.pending_claims.get_mut(&position) {
             let mut retry_at = cx.now + self.lease / 4;
             if let Some(refused_until) = pending.refused_until.filter(|until| *until > cx.now) {
                 retry_at = retry_at.min(refused_until);

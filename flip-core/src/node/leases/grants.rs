@@ -96,6 +96,10 @@ impl NodeLeases {
                 ClaimDecision::Stale => {}
             }
         }
+
+        if !grant.granted.is_empty() {
+            self.note_grant(cx, from, lease);
+        }
         cx.send(from, &Message::Grant(grant));
     }
 }

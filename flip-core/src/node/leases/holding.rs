@@ -35,14 +35,18 @@ impl NodeLeases {
             Some(end) => cx.now < end,
             None => cx.voting.set().is_none(),
         };
-        if grants_count { self.holder.deadline(position) } else { None }
+        let shared = self.shared.is_attached(position).then(|| self.shared.until());
+        if grants_count { self.holder.deadline(position).max(shared) } else { None }
     }
 
     /// Returns how long before its deadline an item is given up. To remove an address takes one
     /// call to the kernel, but a down hook must finish before the lease expires.
     pub(crate) fn release_margin(&self, cx: &Ctx, at: ItemRef, now: Time) -> Duration {
-        let length = self.holder.length(now);
-        if cx.released_by_kernel(at) { length / 16 } else { length / 3 }
+        self.margin(!cx.released_by_kernel(at), now)
+    }
+
+    pub(super) fn margin(&self, is_released_by_hook: bool, now: Time) -> Duration {
+        self.holder.length(now) / if is_released_by_hook { 3 } else { 16 }
     }
 
     /// Returns how long the down hook of a leased item may run: less than the time left when it
@@ -56,7 +60,11 @@ impl NodeLeases {
         if cx.isolation_policy(at) != IsolationPolicy::Drop {
             return true;
         }
-        self.lease_deadline(cx, at).is_some_and(|deadline| now + self.release_margin(cx, at, now) < deadline)
+
+        // The shared deadline is a lower bound that is quicker to get.
+        let needed_until = now + self.release_margin(cx, at, now);
+        (needed_until < self.shared.until() && self.shared.is_attached(cx.item_index.at(at)))
+            || self.lease_deadline(cx, at).is_some_and(|deadline| needed_until < deadline)
     }
 
     /// Returns whether an item may be brought up now. An address is added with a lifetime, after
@@ -98,8 +106,10 @@ impl NodeLeases {
         }
 
         self.holder.claim(position);
-        // `shared` keeps one deadline for many leases, so that a renewal need not touch each.
-        self.shared.insert(position);
+        // The lease timer watches a claim from when it is sent. This item is here already.
+        if self.first_lease_deadlines.contains_key(&position) {
+            self.shared.insert(position);
+        }
         self.pending_claims.insert(position, PendingClaim::new(cx.now));
         cx.timers.set(NodeTimer::Lease, cx.now);
     }

@@ -1,7 +1,7 @@
 //! The length of the leases that this node asks for. It is the config's `lease`, with two
 //! exceptions:
 //!
-//! - While a large cluster of programs that embed flip is overloaded, the length is doubled.
+//! - While a cluster of programs that embed flip is overloaded, the length is doubled.
 //! - A host without a fence asks for 4 s if the config's lease is below 3 s.
 //!
 //! Neither exception exceeds [`max_requested_lease`], which is the config's lease or 4 s, whichever
@@ -52,7 +52,7 @@ impl NodeLeases {
         self.set_conditions(cx, LeaseConditions { is_fenced, ..self.conditions });
     }
 
-    /// Asks for longer leases while a large cluster of programs is overloaded.
+    /// Asks for longer leases while a cluster of programs is overloaded.
     pub(crate) fn adapt_length_to_load(&mut self, cx: &mut Ctx, members: &Membership) {
         let is_overloaded = members.overload_factor(cx) > 1;
         self.set_conditions(cx, LeaseConditions { is_overloaded, ..self.conditions });
@@ -65,9 +65,6 @@ impl NodeLeases {
         self.conditions = conditions;
 
         let lease = conditions.lease(&cx.config);
-        // Steady leases share one deadline (`shared.rs`). Each must get its own deadline back
-        // before anything about it changes.
-        self.detach_all();
         self.holder.set_lease(lease, cx.now);
         self.set_length(lease);
         cx.timers.set_earlier(NodeTimer::Lease, cx.now);
@@ -77,7 +74,7 @@ impl NodeLeases {
         if lease > self.lease {
             // A longer lease begins only with the next renewal. Forgetting when each voter was last
             // asked makes all renewals due at once.
-            self.renewals.clear();
+            self.renewals.values_mut().for_each(|renewal| renewal.sent = None);
         }
         self.lease = lease;
     }

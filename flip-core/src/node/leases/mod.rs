@@ -12,15 +12,16 @@
 //! `docs/internals/guarantees.md` has the safety rules.
 
 mod addresses;
+mod busy;
 mod claim_answers;
 pub(crate) mod claims;
 mod clocks;
 mod explain;
 mod grants;
+mod heartbeat;
 pub(crate) mod holding;
 pub(crate) mod length;
 mod lifetimes;
-mod overdue;
 mod quarantine;
 mod reindex;
 pub(crate) mod releases;
@@ -29,6 +30,7 @@ mod shared;
 mod tokens;
 mod versions;
 mod voter_changes;
+mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -38,9 +40,10 @@ use crate::base::time::Time;
 use crate::base::{limits, quorum};
 use crate::config::{Config, ReleaseMechanism};
 use crate::node::leases::addresses::LeasedAddresses;
-use crate::node::leases::claims::ClaimBatch;
+use crate::node::leases::busy::Backlog;
 use crate::node::leases::length::LeaseConditions;
 use crate::node::leases::releases::PendingRelease;
+use crate::node::leases::window::ClaimWindow;
 use crate::rules::lease::shared::SharedDeadline;
 use crate::rules::lease::token::{ClaimTokens, TokenCounter};
 use crate::rules::lease::{ClockDriftMonitor, LeaseHolder, LeaseVoter, LongestPromise, max_requested_lease};
@@ -77,20 +80,23 @@ pub(crate) struct NodeLeases {
     clock_drift: ClockDriftMonitor,
     /// The claims of this node, and the grants for them.
     pub(crate) holder: LeaseHolder,
-    /// One deadline that stands in for those of all leases that every voter has renewed, so that a
+    /// One deadline that stands in for those of the valid leases, so that a
     /// renewal need not touch each of them.
     pub(crate) shared: SharedDeadline,
-    /// Claims that not all voters have granted.
+    /// Claims that lack the grant of a voter that is up, or have no lease yet.
     pub(crate) pending_claims: BTreeMap<usize, PendingClaim>,
-    /// The last claims that this node has sent.
-    claim_batch: ClaimBatch,
+    /// Limits how many of them are sent at once.
+    claim_window: ClaimWindow,
+    /// The position at which the next batch of claims begins, so that each claim gets its turn.
+    next_claim: usize,
     /// The renewals that this node has sent as a holder, by voter.
     renewals: BTreeMap<usize, RenewalState>,
+    /// When it has sent its last round of renewals.
+    last_round: Time,
     /// The voters whose promises differ from this node's claims. They get all claims again.
     voters_to_resync: BTreeSet<usize>,
-    /// By holder, when its next renewal is overdue. As a voter, this node then suspects that the
-    /// holder has died.
-    renewals_expected: BTreeMap<usize, Time>,
+    /// By server, when its next renewal or its answer to one is overdue; see [`heartbeat`].
+    heartbeats_expected: BTreeMap<usize, Time>,
     /// The releases that are still to be sent, or to be sent again.
     pub(crate) pending_releases: Vec<PendingRelease>,
     /// How long the kernel keeps each address that is here. An address with a lifetime expires even
@@ -118,6 +124,11 @@ pub(crate) struct NodeLeases {
     conditions: LeaseConditions,
     /// True in a large cluster, where holders renew less often to spare the voters.
     has_many_holders: bool,
+    /// True if renewals take the place of most pings; see [`heartbeat`].
+    pub(crate) has_heartbeat: bool,
+    backlog: Backlog,
+    /// True if a hook has to release some item that needs a lease.
+    has_hook_leases: bool,
     /// True if some item needs a lease or has an address with a lifetime.
     pub(crate) in_use: bool,
     last_membership: MembershipSummary,
@@ -147,10 +158,12 @@ impl NodeLeases {
             holder: LeaseHolder::new(items, &config.voters, lease_quorum(config), lease, session),
             shared: SharedDeadline::default(),
             pending_claims: BTreeMap::new(),
-            claim_batch: ClaimBatch::default(),
+            claim_window: ClaimWindow::default(),
+            next_claim: 0,
             renewals: BTreeMap::new(),
+            last_round: Time::ZERO,
             voters_to_resync: BTreeSet::new(),
-            renewals_expected: BTreeMap::new(),
+            heartbeats_expected: BTreeMap::new(),
             pending_releases: Vec::new(),
             kernel_lifetimes: BTreeMap::new(),
             reported_as_held: BTreeSet::new(),
@@ -163,6 +176,9 @@ impl NodeLeases {
             leftover_commands_until: Time::ZERO,
             conditions: LeaseConditions::default(),
             has_many_holders: config.servers.len() > limits::MAX_SMALL_CONFIG_SERVERS,
+            has_heartbeat: heartbeat::has_heartbeat(config),
+            backlog: Backlog::default(),
+            has_hook_leases: has_hook_leases(config),
             in_use: uses_leases_or_lifetimes(config),
             last_membership: MembershipSummary::default(),
             disks_changed_at: Time::ZERO,
@@ -210,7 +226,7 @@ struct MembershipSummary {
     view_digest: u64,
 }
 
-/// A claim that not all voters have granted.
+/// A claim that is still being sent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PendingClaim {
     /// When the first voter granted it. If no quorum follows for a while, rivals may have split the
@@ -256,11 +272,9 @@ struct RenewalState {
     acknowledged: Option<Time>,
     /// Number of renewals in a row that were sent without an answer to the one before.
     unanswered: u32,
-    /// When claims were sent that this voter has not answered. Before the answer, a renewal would
+    /// When the last claims were sent, until this voter answers them. Before the answer, a renewal would
     /// name fewer items than the voter may have granted.
     claims_sent_at: Option<Time>,
-    /// When the voter was last sent all claims because it had granted none.
-    resynced_at: Option<Time>,
     /// How long the voter's last answer to a claim or a renewal took.
     round_trip: Duration,
 }
@@ -282,6 +296,10 @@ pub(crate) enum KernelLifetime {
 /// Returns how many grants a lease needs.
 fn lease_quorum(config: &Config) -> usize {
     config.quorum.max(quorum::majority(config.voters.len()))
+}
+
+fn has_hook_leases(config: &Config) -> bool {
+    config.systems.iter().any(|system| system.release == ReleaseMechanism::Hook && system.has_leases())
 }
 
 /// Returns whether some item needs a lease or has an address with a lifetime.

@@ -6,6 +6,7 @@
 //! - The next holder announces the address again (gratuitous ARP), so that clients switch to it.
 //!
 //! A release names each item with the *counter* of its claim, so that it cannot end a later claim.
+//! Once the last of many items is down, one message names the last counter, and ends all claims.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,9 @@ use crate::base::id::ItemId;
 use crate::base::limits;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::NodeLeases;
+use crate::node::membership::Membership;
 use crate::rules::lease::ClaimEpoch;
+use crate::wire::items::{ItemMessage, RELEASE_ALL_VERSION};
 use crate::wire::message::{LeaseRelease, Message};
 
 /// The counter for an item that was not claimed, because it needs no lease.
@@ -27,6 +30,8 @@ const RELEASE_TRANSMISSIONS: u32 = 3;
 pub(crate) struct PendingRelease {
     /// The ids of the items, each with the counter of its claim, or [`NO_CLAIM`].
     pub(crate) items: Vec<(u64, u32)>,
+    /// In place of items, the counter up to which all claims end.
+    up_to: Option<u32>,
     transmissions_left: u32,
 }
 
@@ -41,12 +46,17 @@ impl NodeLeases {
     pub(crate) fn queue_release(&mut self, cx: &mut Ctx, id: ItemId, counter: u32) {
         if let Some(last) = self.pending_releases.last_mut()
             && last.is_unsent()
+            && last.up_to.is_none()
             && last.items.len() < limits::CLAIMS_PER_DATAGRAM
         {
             last.items.push((id.0, counter));
         } else {
             let items = vec![(id.0, counter)];
-            self.pending_releases.push(PendingRelease { items, transmissions_left: RELEASE_TRANSMISSIONS });
+            self.pending_releases.push(PendingRelease {
+                items,
+                up_to: None,
+                transmissions_left: RELEASE_TRANSMISSIONS,
+            });
         }
         cx.timers.set_earlier(NodeTimer::Lease, cx.now + self.tick_interval());
     }
@@ -58,20 +68,65 @@ impl NodeLeases {
         let releases = std::mem::take(&mut self.pending_releases);
         debug_assert_eq!(releases.len(), holders.len(), "each release needs its list of holders");
 
-        for (PendingRelease { items, transmissions_left }, holders) in releases.into_iter().zip(holders) {
+        for (mut release, holders) in releases.into_iter().zip(holders) {
             let mut receivers = holders.clone();
-            if items.iter().any(|(_, counter)| *counter != NO_CLAIM) {
+            if release.up_to.is_some() || release.items.iter().any(|(_, counter)| *counter != NO_CLAIM) {
                 receivers.extend(cx.lease_granters());
             }
             receivers.remove(&cx.config.me);
 
             for server in receivers {
-                cx.send(server, &Message::Release(LeaseRelease { session, items: items.clone() }));
+                match release.up_to {
+                    Some(counter) => {
+                        cx.send_item_message(server, &ItemMessage::ReleaseAll { session, counter })
+                    }
+                    None => cx.send(
+                        server,
+                        &Message::Release(LeaseRelease { session, items: release.items.clone() }),
+                    ),
+                }
             }
-            if transmissions_left > 1 {
-                self.pending_releases
-                    .push(PendingRelease { items, transmissions_left: transmissions_left - 1 });
+
+            release.transmissions_left -= 1;
+            if release.transmissions_left > 0 {
+                self.pending_releases.push(release);
             }
+        }
+    }
+
+    /// Replaces several datagrams of releases by one message, if this node has no claim left. A
+    /// claim ends only after its item is down, so all items are (R8).
+    pub(crate) fn combine_releases(&mut self, cx: &Ctx, members: &Membership) {
+        if self.holder.count() > 0 || self.pending_releases.len() < 2 {
+            return;
+        }
+        let is_read = |voter: &usize| {
+            *voter == cx.config.me || members.has_feature_version(*voter, RELEASE_ALL_VERSION)
+        };
+        if !cx.lease_granters().iter().all(is_read) {
+            return;
+        }
+
+        let counters =
+            self.pending_releases.iter().flat_map(|release| &release.items).map(|(_, counter)| *counter);
+        let Some(last) = counters.max().filter(|counter| *counter != NO_CLAIM) else { return };
+
+        // The releases of items without a lease are for their next holders.
+        self.pending_releases.retain_mut(|release| {
+            release.items.retain(|(_, counter)| *counter == NO_CLAIM);
+            !release.items.is_empty() || release.up_to > Some(last)
+        });
+        self.pending_releases.push(PendingRelease {
+            items: Vec::new(),
+            up_to: Some(last),
+            transmissions_left: RELEASE_TRANSMISSIONS,
+        });
+    }
+
+    /// Handles another server's message that it has released all its claims up to `last`.
+    pub(crate) fn on_release_all(&mut self, cx: &mut Ctx, from: usize, last: ClaimEpoch) {
+        for position in self.voter.release_all(from, last, |position| cx.item_index.id(position)) {
+            self.expedite_claim(cx, cx.item_index.id(position));
         }
     }
 

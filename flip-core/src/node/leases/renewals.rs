@@ -12,8 +12,14 @@
 //! So a renewal costs the same for one item as for thousands. A *tick* is a 32nd of the lease's
 //! length. `has_many_holders` is true in a cluster of more than 16 servers, where holders renew and
 //! retry less often to spare the voters.
+//!
+//! A lease needs only a quorum. So where renewals are the heartbeat (`heartbeat.rs`), a holder at
+//! rest renews in *rounds*: each goes to the quorum of voters that have waited longest. The other
+//! voters are asked only if the round has not extended the leases in time.
 
 use std::time::Duration;
+
+use smallvec::SmallVec;
 
 use crate::base::limits;
 use crate::base::time::Time;
@@ -23,11 +29,14 @@ use crate::node::membership::Membership;
 use crate::wire::message::{Message, RenewRequest, RenewResponse};
 use crate::wire::voters::VoterMessage;
 
+/// The first feature version that expects to be skipped by a round.
+const ROUNDS_VERSION: u16 = 7;
+
 /// Shortest pause between two renewals, unless the lease is too short for it.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// After this many unanswered renewals in a row, a voter gets them only at the usual interval.
-const MAX_FAST_RENEWALS: u32 = 16;
+const MAX_FAST_RENEWALS: u32 = 20;
 
 impl NodeLeases {
     /// Sends the renewals that are due. Those that are half due go with them, so that this process
@@ -38,34 +47,91 @@ impl NodeLeases {
         members: &Membership,
         voters: impl Iterator<Item = usize> + Clone,
     ) {
-        let interval = self.renewal_interval();
-        if !voters.clone().any(|voter| self.is_renewal_due(members, voter, interval, cx.now)) {
+        if self.next_round(cx, members).is_some_and(|due| due <= cx.now) {
+            self.send_round(cx, members, voters.clone());
+        }
+        if !voters.clone().any(|voter| self.next_renewal(cx, members, voter).is_some_and(|due| due <= cx.now))
+        {
             return;
         }
 
         // With many holders, no renewal is sent early: the load on the voters matters more than the
         // wake-ups.
-        let pause = if self.has_many_holders { interval } else { interval / 2 };
+        let interval = self.renewal_interval(cx);
+        let early = if self.has_many_holders { Duration::ZERO } else { interval / 2 };
         for voter in voters {
-            if self.is_renewal_due(members, voter, pause, cx.now) {
+            if self.is_renewal_due(
+                cx,
+                members,
+                voter,
+                self.renewal_pause(cx, members, voter, interval - early),
+            ) {
                 self.send_renewal(cx, voter);
             }
         }
     }
 
-    fn is_renewal_due(&self, members: &Membership, voter: usize, pause: Duration, now: Time) -> bool {
-        self.next_renewal(members, voter, pause).is_some_and(|due| due <= now)
+    /// Returns when the next round is due; none unless this node renews in rounds.
+    pub(crate) fn next_round(&self, cx: &Ctx, members: &Membership) -> Option<Time> {
+        // A voter of an older release suspects a holder that skips it.
+        let may_skip_voters =
+            || cx.other_voters().all(|voter| members.has_feature_version(voter, ROUNDS_VERSION));
+        let is_at_rest = self.holder.count() > 0
+            && self.pending_claims.is_empty()
+            && self.shared.detached().is_empty()
+            && cx.voting.former.is_none()
+            && !self.is_busy(cx.now);
+
+        let last_extended = self.shared.until() - self.lease;
+        (self.has_heartbeat && is_at_rest && may_skip_voters())
+            .then(|| last_extended.max(self.last_round) + self.renewal_interval(cx))
+    }
+
+    fn send_round(&mut self, cx: &mut Ctx, members: &Membership, voters: impl Iterator<Item = usize>) {
+        let mut up: SmallVec<[usize; 8]> = voters.filter(|voter| members.view.is_up(*voter)).collect();
+        up.sort_by_key(|voter| self.renewals.get(voter).and_then(|renewal| renewal.sent));
+
+        self.last_round = cx.now;
+        for voter in up.into_iter().take(self.holder.needed() - usize::from(cx.is_voter())) {
+            self.send_renewal(cx, voter);
+        }
+    }
+
+    /// Returns how long after its last renewal a voter gets one outside of a round. That is `usual`
+    /// unless the rounds do their job.
+    fn renewal_pause(&self, cx: &Ctx, members: &Membership, voter: usize, usual: Duration) -> Duration {
+        let sent = self.renewals.get(&voter).and_then(|renewal| renewal.sent);
+        let Some(sent) = sent.filter(|_| self.next_round(cx, members).is_some()) else { return usual };
+
+        let interval = self.renewal_interval(cx);
+        let timeout = self.tick_interval().max(2 * self.quorum_round_trip(cx)).min(self.lease / 8);
+        let round_has_failed = self.shared.until() - self.lease + interval + timeout;
+        round_has_failed.since(sent).clamp(usual, 2 * interval + self.tick_interval())
+    }
+
+    fn is_renewal_due(&self, cx: &Ctx, members: &Membership, voter: usize, pause: Duration) -> bool {
+        self.renewal_after(cx, members, voter, pause).is_some_and(|due| due <= cx.now)
+    }
+
+    /// Returns when a voter gets its next renewal at the latest; none if there is nothing to renew.
+    pub(crate) fn next_renewal(&self, cx: &Ctx, members: &Membership, voter: usize) -> Option<Time> {
+        self.renewal_after(
+            cx,
+            members,
+            voter,
+            self.renewal_pause(cx, members, voter, self.renewal_interval(cx)),
+        )
     }
 
     /// Returns when a voter gets its next renewal: `pause` after the newest one, or sooner if the
     /// answer to that one is overdue. None if there is nothing to renew.
-    pub(crate) fn next_renewal(&self, members: &Membership, voter: usize, pause: Duration) -> Option<Time> {
+    fn renewal_after(&self, cx: &Ctx, members: &Membership, voter: usize, pause: Duration) -> Option<Time> {
         self.holder.digest(voter)?;
         let Some(renewal) = self.renewals.get(&voter) else { return Some(Time::ZERO) };
 
         let retries_soon =
             !renewal.is_acknowledged() && renewal.unanswered < MAX_FAST_RENEWALS && members.view.is_up(voter);
-        let pause = if retries_soon { self.renewal_timeout(renewal) } else { pause };
+        let pause = if retries_soon { self.renewal_timeout(cx, renewal) } else { pause };
         let due = renewal.sent.map(|sent| sent + pause);
 
         // A voter of an older release refuses a renewal whose digest lacks grants that are still on
@@ -77,21 +143,30 @@ impl NodeLeases {
     }
 
     /// Returns after how long an unanswered renewal is repeated: after one tick, or with many
-    /// holders after two ticks plus one for each repetition, so that a slow voter does not get even
-    /// more load. The result is at least two round trips, but at most the usual interval.
-    fn renewal_timeout(&self, renewal: &RenewalState) -> Duration {
-        let ticks = if self.has_many_holders { 2 + renewal.unanswered } else { 1 };
-        (self.tick_interval() * ticks).max(2 * renewal.round_trip).min(self.renewal_interval())
+    /// holders after two ticks plus one for every other repetition, so that a slow voter does not
+    /// get even more load. The result is at least two round trips, but at most the usual interval.
+    fn renewal_timeout(&self, cx: &Ctx, renewal: &RenewalState) -> Duration {
+        let ticks = if self.has_many_holders { 2 + renewal.unanswered / 2 } else { 1 };
+        (self.tick_interval() * ticks).max(2 * renewal.round_trip).min(self.renewal_interval(cx))
     }
 
     /// Returns the time between two renewals: an eighth of the lease, but at least 200 ms. It is
     /// never more than a quarter of the lease, which is also the interval if the voters have many
-    /// holders.
-    pub(crate) fn renewal_interval(&self) -> Duration {
-        if self.has_many_holders {
-            return self.lease / 4;
+    /// holders. A heartbeat takes up to a third, unless this node is busy.
+    pub(crate) fn renewal_interval(&self, cx: &Ctx) -> Duration {
+        let quarter = self.lease / 4;
+        let usual = if self.has_many_holders {
+            quarter
+        } else {
+            (self.lease / 8).max(MIN_RENEWAL_INTERVAL.min(quarter))
+        };
+        if !self.has_heartbeat || self.is_busy(cx.now) {
+            return usual;
         }
-        (self.lease / 8).max(MIN_RENEWAL_INTERVAL.min(self.lease / 4))
+
+        // A silence that the profile tolerates may begin just before a renewal. After it, a quarter
+        // of the lease is left for the repetition and the release margin.
+        (3 * quarter).saturating_sub(cx.config.timing.ping_timeout).clamp(usual, self.lease / 3)
     }
 
     /// Asks a voter to renew everything that it has granted.
@@ -119,10 +194,9 @@ impl NodeLeases {
 
     /// Sends a renewal that is nearly due along with something else for the same server.
     pub(crate) fn piggyback_renewal(&mut self, cx: &mut Ctx, members: &Membership, to: usize) {
-        if self.holder.count() > 0
-            && cx.grants_leases(to)
-            && self.is_renewal_due(members, to, self.lease / 16, cx.now)
-        {
+        // Beside a heartbeat, pings are too rare to spare a renewal.
+        let may_piggyback = !self.has_heartbeat && self.holder.count() > 0 && cx.grants_leases(to);
+        if may_piggyback && self.is_renewal_due(cx, members, to, self.lease / 16) {
             self.send_renewal(cx, to);
         }
     }
@@ -139,27 +213,8 @@ impl NodeLeases {
         if self.voter.renew(me, digest, self.lease, |position| index.id(position), cx.now) {
             self.holder.renewed(me, cx.now, cx.now);
         } else {
-            let claimed: Vec<_> = self.holder.claimed().collect();
+            let claimed: Vec<_> = self.shared.claims().collect();
             self.claim_from_self(cx, members, &claimed);
-        }
-    }
-
-    /// Schedules all claims for a voter that has granted none of them, such as a new one.
-    pub(crate) fn resync_new_voter(&mut self, members: &Membership, voter: usize, me: usize, now: Time) {
-        // Claims that some voter has not granted go to all of them anyway.
-        if self.holder.count() == 0 || !self.pending_claims.is_empty() {
-            return;
-        }
-        let is_up = voter == me || members.view.is_up(voter);
-        if !is_up || self.holder.digest(voter).is_some() {
-            return;
-        }
-
-        let pause = MIN_RENEWAL_INTERVAL.min(self.lease / 4);
-        let renewal = self.renewals.entry(voter).or_default();
-        if renewal.resynced_at.is_none_or(|at| now.since(at) >= pause) {
-            renewal.resynced_at = Some(now);
-            self.voters_to_resync.insert(voter);
         }
     }
 
@@ -176,18 +231,24 @@ impl NodeLeases {
             return members.report_config_skew(cx, from);
         }
         if cx.grants_leases(cx.config.me) {
-            self.grant_renewal(cx, from, renew);
+            self.grant_renewal(cx, members, from, renew);
         }
     }
 
     /// Answers a renewal that this node may grant.
-    pub(crate) fn grant_renewal(&mut self, cx: &mut Ctx, from: usize, renew: &RenewRequest) {
+    pub(crate) fn grant_renewal(
+        &mut self,
+        cx: &mut Ctx,
+        members: &mut Membership,
+        from: usize,
+        renew: &RenewRequest,
+    ) {
         let lease = Duration::from_millis(u64::from(renew.lease_ms)).min(limits::MAX_LEASE_TTL);
         self.persist_promise_length(cx, lease);
         // A renewal also serves to detect clock drift, and as a heartbeat: a holder whose next
         // renewal is overdue is suspected.
         self.compare_clocks(cx, from, renew.session, renew.sent);
-        self.expect_renewal(cx, from, lease);
+        self.note_renewal(cx, members, from, lease);
 
         let index = &cx.item_index;
         let done = self.voter.renew(from, renew.digest, lease, |position| index.id(position), cx.now);
@@ -196,7 +257,13 @@ impl NodeLeases {
 
     /// Handles a voter's answer to a renewal. If it disagrees about its grants, it gets all claims
     /// again.
-    pub(crate) fn on_renewed(&mut self, cx: &mut Ctx, voter: usize, renewed: RenewResponse) {
+    pub(crate) fn on_renewed(
+        &mut self,
+        cx: &mut Ctx,
+        members: &Membership,
+        voter: usize,
+        renewed: RenewResponse,
+    ) {
         // An answer to an earlier session is ignored, because its `sent` and its digest are not
         // this holder's.
         if renewed.session != self.holder.session() {
@@ -208,6 +275,10 @@ impl NodeLeases {
         if sent <= cx.now {
             renewal.acknowledged = renewal.acknowledged.max(Some(sent));
             self.note_round_trip(voter, sent, cx.now);
+            self.note_renewal_answer(cx, members, voter);
+            if self.is_majority_late(cx) {
+                self.claim_window.shrink();
+            }
         }
 
         if renewed.done {
@@ -232,7 +303,7 @@ impl NodeLeases {
 
     /// Returns how long a majority of the voters has lately taken to answer.
     pub(super) fn quorum_round_trip(&self, cx: &Ctx) -> Duration {
-        let mut round_trips: Vec<_> = cx
+        let mut round_trips: SmallVec<[Duration; 8]> = cx
             .config
             .voters
             .iter()

@@ -22,7 +22,7 @@ use crate::base::id::ItemId;
 use crate::base::time::Time;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::NodeLeases;
-use crate::rules::lease::token::first_token_of;
+use crate::rules::lease::token::{ClaimToken, first_token_of};
 use crate::rules::lease::{ClaimEpoch, promise_duration};
 use crate::wire::message::Claim;
 use crate::wire::voters::{TokenVote, VoterMessage};
@@ -34,9 +34,17 @@ impl NodeLeases {
     /// Begins the lease of an item if a quorum has accepted its token, or extends a running lease
     /// to the end of its grants. An item whose lease has just begun is scheduled for a step.
     pub(crate) fn confirm_or_extend_token(&mut self, cx: &mut Ctx, position: usize) {
-        if self.tokens[position].update_from_grants(&self.holder, position, cx.now) {
+        // The shared deadline extends an attached lease.
+        if !self.shared.is_attached(position)
+            && self.tokens[position].update_from_grants(&self.holder, position, cx.now)
+        {
             cx.changes.step_items.push(cx.item_index.id(position));
         }
+    }
+
+    /// Returns whether a claim has its token. It needs none unless there is a voter set.
+    pub(super) fn has_token(&self, cx: &Ctx, position: usize) -> bool {
+        cx.voting.set().is_none() || self.tokens[position].confirmed.is_some()
     }
 
     /// Proposes a token for those of these claims that need one. They all get the same token, so
@@ -80,11 +88,16 @@ impl NodeLeases {
             return;
         }
 
+        let is_outdated = |token: &ClaimToken| token.confirmed.is_some_and(|confirmed| confirmed < min_token);
+        if !self.tokens.0.values().any(is_outdated) {
+            return;
+        }
+
         // Leases may share one deadline, which then stands in for their `held_until`. Give each
         // lease its own `held_until` again, so that single ones can be cut short.
         self.detach_all();
         for token in self.tokens.0.values_mut() {
-            if token.confirmed.is_some_and(|confirmed| confirmed < min_token) {
+            if is_outdated(token) {
                 token.held_until = token.held_until.min(Some(cx.now));
                 cx.changes.step_all_items = true;
                 cx.timers.set_earlier(NodeTimer::Lease, cx.now);

@@ -28,10 +28,6 @@ use crate::wire::voters::VoterSource;
 impl NodeLeases {
     /// Tells `self.holder` whose grants count, and how many of them a lease needs.
     pub(crate) fn apply_voter_set(&mut self, cx: &Ctx) {
-        // Valid leases are normally *attached* to one shared deadline. That deadline rests on the
-        // old voters, so each lease is tracked by itself again.
-        self.detach_all();
-
         let former = cx.voting.former.as_ref().map(|former| (&former.granters[..], former.majority));
         self.holder.set_former_voters(former);
         if let Some((voters, quorum)) = cx.voter_rule().lease_quorum(&cx.config) {
@@ -46,7 +42,9 @@ impl NodeLeases {
     /// a majority of the old voters, which have promised the item to this node, or a later set,
     /// which has waited for those promises to end.
     pub(crate) fn keep_deadlines(&mut self, cx: &Ctx, previous: &VoterSource<VoterSet>) {
-        self.detach_all();
+        if previous.set().zip(cx.voting.set()).is_none_or(|(old, new)| old.founding != new.founding) {
+            self.detach_all();
+        }
 
         let Some(set) = cx.voting.set() else { return };
         // The deadlines are not kept for another founding, because its sets have not waited for the
@@ -82,6 +80,7 @@ impl NodeLeases {
                 // one, so they no longer count. `disks_changed_at` makes this node also ignore the
                 // grants that are still on their way.
                 self.holder.forget_grants(*server);
+                self.shared.map_granters(|voter| Some(voter).filter(|voter| voter != server));
                 self.disks_changed_at = cx.now;
             }
         }

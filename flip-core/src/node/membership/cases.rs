@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use crate::base::event::{AbstainReason, CaseCause, Event};
 use crate::base::quorum;
+use crate::base::time::Time;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
 use crate::node::membership::ballots::BallotValue;
@@ -74,7 +75,8 @@ impl Membership {
     /// Runs one round of a case: judges the window if it is over, and pings the subject.
     pub(crate) fn advance_case(&mut self, cx: &mut Ctx, server: usize) {
         let Some(case) = self.cases.get(&server) else { return };
-        if case.window.pings_sent >= self.pings_per_window(cx, case) {
+        let no_ballot_before = self.records.get(server).no_ballot_before;
+        if case.window.pings_sent >= self.pings_per_window(cx, case) && cx.now >= no_ballot_before {
             self.conclude_window(cx, server);
         }
 
@@ -95,6 +97,11 @@ impl Membership {
             self.cast_down_ballot(cx, server);
         }
         self.check_for_verdict(cx, server);
+    }
+
+    /// Makes the window of any case about a server last at least until this time.
+    pub(crate) fn postpone_ballot(&mut self, server: usize, until: Time) {
+        self.records.get_mut(server).no_ballot_before = until;
     }
 
     /// Returns the number of unanswered pings that end a window. Packet loss and overload raise it.
@@ -222,7 +229,7 @@ impl Membership {
     /// large cluster share one budget: late answers open many cases at once. A voter without a
     /// recent stall is exempt, because verdicts wait for its ballots.
     fn case_slowdown_factor(&self, cx: &Ctx) -> u32 {
-        if !cx.is_large_cluster() || (cx.is_voter() && !self.has_recent_stall(cx.now)) {
+        if !cx.can_be_overloaded() || (cx.is_voter() && !self.has_recent_stall(cx.now)) {
             return 1;
         }
         self.cases.len().div_ceil(CASES_AT_FULL_RATE) as u32
@@ -316,6 +323,8 @@ impl Membership {
         if let Some(server) = cx.server_at(addr)
             && self.view.is_up(server)
         {
+            // The process is gone, so its last renewal says nothing any more.
+            self.postpone_ballot(server, Time::ZERO);
             self.open_case(cx, server, CaseCause::PortUnreachable);
         }
     }

@@ -97,7 +97,12 @@ impl Membership {
 
     /// Returns whether a server is known to read and send the messages of [`crate::wire::items`].
     pub(crate) fn reads_item_messages(&self, server: usize) -> bool {
-        self.records.get(server).feature_version >= Some(ITEM_MESSAGE_VERSION)
+        self.has_feature_version(server, ITEM_MESSAGE_VERSION)
+    }
+
+    /// Returns whether a server is known to have at least this feature version.
+    pub(crate) fn has_feature_version(&self, server: usize, version: u16) -> bool {
+        self.records.get(server).feature_version >= Some(version)
     }
 
     /// Returns whether a server answers, and runs an older release than this node.

@@ -1,8 +1,9 @@
-//! Slows a large cluster (more than 16 servers) down while it is overloaded. If its nodes share too
-//! few processors, the usual pings and broadcasts would keep them all from running.
+//! Slows a cluster down while it is overloaded. If its nodes have too little processor time, the
+//! usual pings, broadcasts and passes over the items would keep them all from running. That takes
+//! more than 16 servers, or more items than fit into one turn.
 //!
-//! A node counts as overloaded if its event loop has recently [stalled](super::stall), or if a
-//! large change of the catalog is spreading. Other parts of the node stretch their pauses and
+//! A node counts as overloaded if its event loop has recently [stalled](super::stall), if its
+//! steps fall behind, or if a large change of the catalog is spreading. Other parts of the node stretch their pauses and
 //! timeouts by the values from this file.
 
 use std::time::Duration;
@@ -19,15 +20,14 @@ const LOAD_PERIOD: Duration = Duration::from_secs(4);
 const OVERLOAD_FACTOR: u32 = 8;
 
 impl Membership {
-    /// Returns the factor for the pauses between work that costs a datagram for each member. If the
-    /// nodes of a large cluster share too few processors, that work would keep them stalled.
+    /// Returns the factor for the pauses between work that costs a datagram for each member, or
+    /// time for each item. That work would keep an overloaded node stalled.
     pub(crate) fn overload_factor(&self, cx: &Ctx) -> u32 {
         let is_overloaded = self.has_recent_stall(cx.now) || self.expects_load(cx.now);
-        if cx.is_large_cluster() && is_overloaded { OVERLOAD_FACTOR } else { 1 }
+        if cx.can_be_overloaded() && is_overloaded { OVERLOAD_FACTOR } else { 1 }
     }
 
-    /// Records that all members are about to load thousands of entries, which may stall some of
-    /// them.
+    /// Records that work on thousands of items or entries is ahead, which may stall some members.
     pub(crate) fn expect_load(&mut self, now: Time) {
         self.load_expected_until = now + LOAD_PERIOD;
     }

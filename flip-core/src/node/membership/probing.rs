@@ -75,12 +75,12 @@ impl Membership {
     }
 
     /// Returns how long after its ping a pong is accepted. Normally that is the time after which a
-    /// case opens (`open_after`). A large cluster allows the duration of a case (`window`), and
+    /// case opens (`open_after`). A cluster with much work allows the duration of a case (`window`), and
     /// more under overload, because each ignored pong leaves a case open, whose pings would delay
     /// all answers even more.
     pub(crate) fn pong_timeout(&self, cx: &Ctx) -> Duration {
         let timing = &cx.config.timing;
-        if cx.is_large_cluster() { timing.window() * self.overload_factor(cx) } else { timing.open_after() }
+        if cx.can_be_overloaded() { timing.window() * self.overload_factor(cx) } else { timing.open_after() }
     }
 
     /// Starts the probes of a full mesh: schedules the first turn with each other server, after a
@@ -102,10 +102,17 @@ impl Membership {
         }
     }
 
+    /// Sets whether a server and this node both have a heartbeat by their renewals.
+    pub(crate) fn set_heartbeat(&mut self, server: usize, has_heartbeat: bool) {
+        self.records.get_mut(server).has_heartbeat = has_heartbeat;
+    }
+
     /// Returns the probe timing for a server.
     pub(crate) fn probe_timing(&self, cx: &Ctx, server: usize) -> ProbeTiming {
+        // Beside a heartbeat, probes only measure the path and compare the versions of facts.
+        let at_least = if self.records.get(server).has_heartbeat { cx.config.lease } else { Duration::ZERO };
         ProbeTiming {
-            interval: cx.config.timing.probe_interval,
+            interval: cx.config.timing.probe_interval.max(at_least),
             round_trip: self.pings.round_trip(server).unwrap_or_default(),
             goes_first: cx.config.me < server,
         }

@@ -28,6 +28,10 @@ pub(crate) struct ServerRecord {
     pub(super) last_proven_alive: Option<Time>,
     /// When it was last pinged because of the items that it holds.
     pub(super) holder_pinged_at: Option<Time>,
+    /// This voter casts no ballot against it before then, because it has renewed its leases.
+    pub(super) no_ballot_before: Time,
+    /// True if it and this node hold leases whose renewals are their heartbeats.
+    pub(super) has_heartbeat: bool,
     /// Its feature version, a number that tells which features its release supports; none until it
     /// has sent that.
     pub(super) feature_version: Option<u16>,

@@ -85,7 +85,7 @@ impl Membership {
                 self.ping(cx, voter, PingPurpose::Probe);
             }
         }
-        if !cx.is_large_cluster() {
+        if !cx.can_be_overloaded() {
             self.schedule_discovery(cx);
         }
     }

@@ -102,7 +102,7 @@ impl Membership {
         // node is overloaded. A node that has never had a quorum probes anyway: its UDP may be
         // blocked altogether.
         let is_busy = cx.timers.has(&NodeTimer::NeverSeen) || self.has_recent_stall(cx.now);
-        let skips_round = cx.is_large_cluster() && self.ever_had_quorum && is_busy;
+        let skips_round = cx.can_be_overloaded() && self.ever_had_quorum && is_busy;
         if all_healthy || skips_round || self.leaving.is_some() || self.is_removed() {
             return None;
         }
@@ -185,7 +185,7 @@ impl Membership {
         // also sent over TCP, unless the cluster is so large that this would prolong the stall.
         if blocked.is_some() && self.has_recent_stall(cx.now) {
             if matches!(blocked, Some(Transport::Udp | Transport::UdpOrRefused))
-                && !cx.is_large_cluster()
+                && !cx.can_be_overloaded()
                 && !cx.channel.paths.has_tcp_path(cx.addr_of(server))
             {
                 self.try_datagrams_by_tcp(cx, server);

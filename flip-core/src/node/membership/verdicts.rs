@@ -165,6 +165,12 @@ impl Membership {
         let heard = self.last_heard(server)?;
         let timing = &cx.config.timing;
 
+        // This verdict has waited for the server's lease, which it had renewed about a sixth of a
+        // lease before it failed.
+        if self.records.get(server).no_ballot_before > heard {
+            return Some((cx.now - cx.config.lease * 3 / 4).max(heard));
+        }
+
         // The first unanswered ping was sent a `ping_timeout` ago, and on average a third of an
         // interval after the failure. All servers learn of a verdict together, so they agree on
         // this.

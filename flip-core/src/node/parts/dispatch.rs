@@ -13,6 +13,7 @@
 use crate::node::channel::fragmentation::ReassembledMessage;
 use crate::node::items::base::LowerLayers;
 use crate::node::parts::NodeParts;
+use crate::rules::lease::ClaimEpoch;
 use crate::wire::items::ItemMessage;
 use crate::wire::long::LongMessage;
 use crate::wire::message::{Ballot, Message};
@@ -83,7 +84,7 @@ impl NodeParts {
             Message::Claim(claim) => leases.on_claim(cx, members, server, &claim),
             Message::Grant(grant) => leases.on_grant(cx, server, &grant),
             Message::Renew(renew) => leases.on_renew(cx, members, server, &renew),
-            Message::Renewed(renewed) => leases.on_renewed(cx, server, renewed),
+            Message::Renewed(renewed) => leases.on_renewed(cx, members, server, renewed),
             Message::Release(release) => leases.on_release(cx, server, &release),
 
             Message::Catalog(digest) => {
@@ -140,6 +141,9 @@ impl NodeParts {
                 }
             }
             ItemMessage::HandoverRequest(ids) => self.items.on_handover_request(&self.base, server, &ids),
+            ItemMessage::ReleaseAll { session, counter } => {
+                self.base.leases.on_release_all(&mut self.base.cx, server, ClaimEpoch { session, counter });
+            }
         }
     }
 

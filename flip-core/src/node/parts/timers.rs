@@ -5,23 +5,47 @@
 //! (what this server holds), and `replica` (this node's copy of the catalog). `cx` has the time,
 //! the config and the channel to the other servers.
 
+use crate::base::limits;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::discovery::Discovery;
 use crate::node::items::base::LowerLayers;
 use crate::node::parts::NodeParts;
 
 impl NodeParts {
-    /// Runs everything that is due.
+    /// Runs the timers that are due, until they have visited as many items as fit into a turn.
     pub(super) fn run_timers(&mut self) {
+        self.base.pace_swim_probes();
         let LowerLayers { cx, members, .. } = &mut self.base;
         members.renew_session(cx);
         members.swim.handle_timeout(cx.now);
         // Pings without a pong count as lost from here on.
         members.pings.give_up(members.pong_timeout(cx), cx.now);
 
-        while let Some((timer, _)) = self.base.cx.timers.pop_due(self.base.cx.now) {
+        // The timers that are left stay due, so the driver reads its sockets and comes back.
+        let mut items_left = limits::MAX_ITEMS_PER_TURN;
+        while items_left > 0
+            && let Some((timer, _)) = self.base.cx.timers.pop_due(self.base.cx.now)
+        {
+            let LowerLayers { cx, leases, .. } = &mut self.base;
+            if matches!(timer, NodeTimer::Catalog | NodeTimer::Balance)
+                && leases.postpones_job(cx, self.items.table.queue.is_behind())
+            {
+                cx.timers.set(timer, cx.now + leases.tick_interval() / 8);
+                continue;
+            }
+
             self.on_timer(timer);
             self.items.apply_pending_changes(&mut self.base);
+
+            let visited = match timer {
+                NodeTimer::Item(_) => 1,
+                NodeTimer::DeferredPlacement
+                | NodeTimer::HoldDownEnd
+                | NodeTimer::Balance
+                | NodeTimer::Catalog => self.base.cx.item_index.len(),
+                _ => 0,
+            };
+            items_left = items_left.saturating_sub(visited);
         }
     }
 
@@ -33,7 +57,11 @@ impl NodeParts {
             NodeTimer::Case(server) => members.advance_case(cx, server),
             NodeTimer::ProbeTimeout(server) => members.on_probe_timeout(cx, server),
             NodeTimer::Witness => members.poll_witness(cx),
-            NodeTimer::ProbeTurn(server) => members.on_probe_timer(cx, server),
+            NodeTimer::ProbeTurn(server) => {
+                let has_heartbeat = base.has_heartbeat(base.cx.config.me) && base.has_heartbeat(server);
+                base.members.set_heartbeat(server, has_heartbeat);
+                base.members.on_probe_timer(&mut base.cx, server);
+            }
             NodeTimer::Greet => {
                 members.discover_peers(cx);
                 gossip.repeat_first_state_request(cx, members);
@@ -93,7 +121,7 @@ impl NodeParts {
             }
 
             NodeTimer::OverdueRenewals => {
-                base.leases.suspect_overdue_holders(&mut base.cx, &mut base.members)
+                base.leases.suspect_overdue_servers(&mut base.cx, &mut base.members)
             }
             NodeTimer::Balance => replica.balance_homes(base, items),
             NodeTimer::Voters => self.schedule_voter_agreement(),

@@ -363,7 +363,7 @@ impl ReplicaManager {
 /// to be late there than lost.
 fn push_backoff(base: &LowerLayers, push: &EntryPush) -> Duration {
     let attempts = push.attempts.min(MAX_PUSH_ATTEMPTS);
-    let factor = if base.cx.is_large_cluster() { 2 << attempts.min(3) } else { attempts };
+    let factor = if base.cx.can_be_overloaded() { 2 << attempts.min(3) } else { attempts };
 
     let entries = push.entries.len();
     let long_entries = if entries > limits::MAX_SMALL_CONFIG_ITEMS { entries as u32 } else { 0 };

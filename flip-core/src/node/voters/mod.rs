@@ -286,7 +286,7 @@ impl VoterAgreement {
             VoterMessage::Abstention => self.on_abstention(base, replica, from),
             VoterMessage::Renew(set, disk, renewal) => {
                 if self.may_grant(base, replica, from, set, disk) {
-                    base.leases.grant_renewal(&mut base.cx, from, &renewal);
+                    base.leases.grant_renewal(&mut base.cx, &mut base.members, from, &renewal);
                 }
             }
             VoterMessage::Ack(set, ack) => self.on_catalog_ack(base, replica, from, set, ack),

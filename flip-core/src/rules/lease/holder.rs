@@ -16,8 +16,8 @@
 //!
 //! In all methods, `at` is the position of an item, and `id` is the same item's name on the wire.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use smallvec::SmallVec;
@@ -26,6 +26,11 @@ use super::ClaimEpoch;
 use crate::base::id::ItemId;
 use crate::base::time::Time;
 use crate::config::index_map::{IndexMap, rekey};
+
+const MAX_UNRENEWED_ANSWERS: usize = 8;
+
+/// The voters that have granted a claim.
+pub(crate) type Granters = SmallVec<[usize; 8]>;
 
 /// All claims of one node. Items are positions in an [`ItemIndex`](super::ItemIndex), voters are
 /// positions in the server list.
@@ -41,6 +46,8 @@ pub struct LeaseHolder {
     /// promised for less.
     lengthened_at: Time,
     previous_lease: Duration,
+    /// The shortest length that this process has ever asked for.
+    shortest_lease: Duration,
     /// How many grants a lease needs.
     quorum: usize,
     /// By item, the counter of its claim.
@@ -68,6 +75,9 @@ struct VoterGrants {
     /// When the newest renewal that the voter acknowledged was sent, and the length that it asked
     /// for.
     renewed: Option<(Time, Duration)>,
+    /// The answers that have arrived since that renewal was sent, the oldest first. The grants of
+    /// one answer have one entry.
+    unrenewed: VecDeque<HeldGrant>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -101,6 +111,7 @@ impl LeaseHolder {
             lease,
             lengthened_at: Time::ZERO,
             previous_lease: lease,
+            shortest_lease: lease,
             quorum,
             claims: BTreeMap::new(),
             voters: voters.to_vec(),
@@ -130,6 +141,7 @@ impl LeaseHolder {
             lease: _,
             lengthened_at: _,
             previous_lease: _,
+            shortest_lease: _,
             quorum: own_quorum,
             claims,
             voters: own_voters,
@@ -142,14 +154,16 @@ impl LeaseHolder {
         *own_quorum = quorum;
         *own_voters = voters.to_vec();
 
-        rekey(claims, at);
-        rekey(kept_deadlines, at);
-        *count = claims.len();
-
         to.by_server(grants);
         grants.retain(|voter, _| granters.contains(voter));
-        for VoterGrants { items: held, digest: _, renewed: _ } in grants.values_mut() {
-            rekey(held, at);
+
+        if !to.keeps_items() {
+            rekey(claims, at);
+            rekey(kept_deadlines, at);
+            *count = claims.len();
+            for VoterGrants { items: held, digest: _, renewed: _, unrenewed: _ } in grants.values_mut() {
+                rekey(held, at);
+            }
         }
         for voter in granters {
             grants.entry(*voter).or_default();
@@ -167,6 +181,7 @@ impl LeaseHolder {
             self.lengthened_at = now + Duration::from_nanos(1);
         }
         self.lease = lease;
+        self.shortest_lease = self.shortest_lease.min(lease);
     }
 
     /// Returns the length of lease on which the holder can rely. After the lease has become longer,
@@ -268,14 +283,18 @@ impl LeaseHolder {
 
     /// Records that a voter accepted the renewal that was sent at `sent`.
     pub fn renewed(&mut self, voter: usize, sent: Time, now: Time) {
-        // As in `answered`: an earlier renewal asked only for the shorter lease.
-        if sent > now || sent < self.lengthened_at {
+        if sent > now {
             return;
         }
+
+        // An earlier renewal has asked only for a shorter lease. It still counts, because leases
+        // become longer under overload, just when no answer can be spared.
+        let lease = if sent < self.lengthened_at { self.shortest_lease } else { self.lease };
         if let Some(granted) = self.grants.get_mut(&voter)
             && granted.renewed.is_none_or(|(newer, _)| newer < sent)
         {
-            granted.renewed = Some((sent, self.lease));
+            granted.renewed = Some((sent, lease));
+            granted.unrenewed.retain(|grant| grant.received > sent);
         }
     }
 
@@ -301,29 +320,31 @@ impl LeaseHolder {
     #[must_use]
     pub fn deadline(&self, at: usize) -> Option<Time> {
         self.claims.get(&at)?;
-        self.joint_quorum_until(|granted| granted.until(at)).max(self.kept_deadlines.get(&at).copied())
+        self.joint_quorum_until(|_, granted| granted.until(at)).max(self.kept_deadlines.get(&at).copied())
     }
 
-    /// Returns whether the newest renewal of every voter includes an item, and has the present
-    /// length. All later renewals then include the item too, and end later.
-    pub(crate) fn is_renewed_by_all(&self, at: usize) -> bool {
-        let former = self.former.iter().flat_map(|(voters, _)| voters);
-        self.voters.iter().chain(former).all(|voter| {
-            let Some(granted) = self.grants.get(voter) else { return false };
-            let renewal = granted.items.get(&at).and_then(|grant| granted.renewal_covering(grant));
-            renewal.is_some_and(|(_, lease)| lease == self.lease)
+    /// Returns how many claims a voter has granted.
+    pub(crate) fn granted_count(&self, voter: usize) -> usize {
+        self.grants.get(&voter).map_or(0, |granted| granted.items.len())
+    }
+
+    /// Returns the servers that have granted the present claim on an item.
+    pub(crate) fn granters(&self, at: usize) -> Granters {
+        let granters = self.grants.iter().filter(|(_, granted)| granted.items.contains_key(&at));
+        granters.map(|(voter, _)| *voter).collect()
+    }
+
+    /// Returns a lower bound for the deadline of every item that all of `granters` have granted.
+    /// Later renewals cannot make such an item end sooner than that.
+    pub(crate) fn common_deadline(&self, granters: &[usize]) -> Option<Time> {
+        self.joint_quorum_until(|voter, granted| {
+            granters.contains(&voter).then(|| granted.earliest_end(self.lease))?
         })
-    }
-
-    /// Returns a lower bound for the deadline of every item for which [`Self::is_renewed_by_all`]
-    /// holds.
-    pub(crate) fn renewed_until(&self) -> Option<Time> {
-        self.joint_quorum_until(|granted| granted.renewed.map(|(sent, lease)| sent + lease))
     }
 
     /// Returns until when a quorum of the voters, and also of the former voters if there are any,
     /// is valid. `until` gives the end for one voter.
-    fn joint_quorum_until(&self, until: impl Fn(&VoterGrants) -> Option<Time>) -> Option<Time> {
+    fn joint_quorum_until(&self, until: impl Fn(usize, &VoterGrants) -> Option<Time>) -> Option<Time> {
         let mut deadline = self.quorum_until(&until, &self.voters, self.quorum);
         if let Some((voters, quorum)) = &self.former {
             deadline = deadline.min(self.quorum_until(&until, voters, *quorum));
@@ -334,7 +355,7 @@ impl LeaseHolder {
     /// Returns whether a quorum of the former voters has granted an item, or there are none.
     pub(crate) fn has_former_quorum(&self, at: usize, now: Time) -> bool {
         let Some((voters, quorum)) = &self.former else { return true };
-        self.quorum_until(|granted| granted.until(at), voters, *quorum) > Some(now)
+        self.quorum_until(|_, granted| granted.until(at), voters, *quorum) > Some(now)
     }
 
     pub(crate) fn set_voters(&mut self, voters: &[usize], quorum: usize) {
@@ -367,14 +388,14 @@ impl LeaseHolder {
     /// largest of the times that `until` gives. None if too few voters have a time.
     fn quorum_until(
         &self,
-        until: impl Fn(&VoterGrants) -> Option<Time>,
+        until: impl Fn(usize, &VoterGrants) -> Option<Time>,
         voters: &[usize],
         quorum: usize,
     ) -> Option<Time> {
         // This runs for every item several times a second, so it allocates only for a long list of
         // `voters`.
         let mut times: SmallVec<[Time; 8]> =
-            voters.iter().filter_map(|voter| until(self.grants.get(voter)?)).collect();
+            voters.iter().filter_map(|voter| until(*voter, self.grants.get(voter)?)).collect();
         let enough = times.len().checked_sub(quorum)?;
 
         times.sort_unstable();
@@ -397,6 +418,13 @@ impl VoterGrants {
         Some(self.renewal_covering(grant).map_or(until, |(renewed, lease)| until.max(renewed + lease)))
     }
 
+    /// Returns a lower bound for the end of all grants. None of them counts for more than `lease`,
+    /// the present length, because the next renewal replaces a longer one.
+    fn earliest_end(&self, lease: Duration) -> Option<Time> {
+        let unrenewed = self.unrenewed.iter().map(|grant| (grant.sent, grant.lease));
+        self.renewed.into_iter().chain(unrenewed).map(|(sent, length)| sent + length.min(lease)).min()
+    }
+
     /// The newest renewal, if it was sent after the grant had arrived.
     fn renewal_covering(&self, grant: &HeldGrant) -> Option<(Time, Duration)> {
         self.renewed.filter(|(renewed, _)| *renewed >= grant.received)
@@ -411,6 +439,13 @@ impl VoterGrants {
     }
 
     fn add_item(&mut self, at: usize, id: ItemId, session: u64, mut grant: HeldGrant) {
+        if self.items.is_empty() {
+            // Earlier answers are about claims that have ended.
+            self.renewed = None;
+            self.unrenewed.clear();
+        }
+        self.note_unrenewed(grant);
+
         if let Some(existing) = self.items.get(&at).filter(|existing| existing.counter == grant.counter) {
             // The claim was repeated, and renewals have included it since its first grant.
             grant.sent = grant.sent.max(existing.sent);
@@ -420,6 +455,19 @@ impl VoterGrants {
             self.digest = self.digest.wrapping_add(ClaimEpoch { session, counter: grant.counter }.digest(id));
         }
         self.items.insert(at, grant);
+    }
+
+    fn note_unrenewed(&mut self, grant: HeldGrant) {
+        // One entry stands for many if no renewal is answered, so that the list cannot grow.
+        let is_full = self.unrenewed.len() >= MAX_UNRENEWED_ANSWERS;
+        match self.unrenewed.back_mut() {
+            Some(last) if is_full || last.received == grant.received => {
+                last.sent = last.sent.min(grant.sent);
+                last.lease = last.lease.min(grant.lease);
+                last.received = grant.received;
+            }
+            _ => self.unrenewed.push_back(grant),
+        }
     }
 
     fn drop_item(&mut self, at: usize, id: ItemId, session: u64) {

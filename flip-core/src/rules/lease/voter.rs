@@ -7,7 +7,7 @@
 //! - `claim` makes a promise.
 //! - `renew` extends all promises to one node at once. The renewal names the claims by
 //!   one *digest*, the sum of their hashes.
-//! - `release` ends a promise early.
+//! - `release` ends a promise early, and `release_all` all promises to a node.
 //!
 //! Promises are not stored. So after a restart the voter is in *quarantine*: it grants nothing
 //! until any promise of its previous run has ended. Only the length of its promises is stored (by
@@ -67,6 +67,8 @@ struct HolderPromises {
     /// The digests of the claims whose grants may be on their way, with their times, the oldest
     /// first.
     recent: VecDeque<(u64, Time)>,
+    /// The claim up to which the node has last released all of its claims.
+    released_up_to: Option<ClaimEpoch>,
 }
 
 impl HolderPromises {
@@ -288,7 +290,8 @@ impl LeaseVoter {
             .is_some_and(|(node, released)| node == by && (released == epoch || released.follows(epoch)));
         let is_replaced =
             self.promises[at].is_some_and(|promised| promised.to == by && promised.epoch.follows(epoch));
-        is_released || is_replaced
+        let released_up_to = self.by_holder.get(&by).and_then(|set| set.released_up_to);
+        is_released || is_replaced || released_up_to.is_some_and(|last| last == epoch || last.follows(epoch))
     }
 
     /// Node `to` renews everything that it believes to be promised to it. Returns true if this
@@ -336,6 +339,31 @@ impl LeaseVoter {
         if ends_promise {
             self.forget(at, id);
         }
+    }
+
+    /// Handles the release of all claims of node `by` up to `last`, whose items it has taken down
+    /// (R8). Returns the items that this frees.
+    pub(crate) fn release_all(
+        &mut self,
+        by: usize,
+        last: ClaimEpoch,
+        ids: impl Fn(usize) -> ItemId,
+    ) -> Vec<usize> {
+        let set = self.by_holder.entry(by).or_default();
+        if set.released_up_to.is_some_and(|known| known == last || known.follows(last)) {
+            return Vec::new();
+        }
+        set.released_up_to = Some(last);
+
+        let is_ended = |promised: LeasePromise| {
+            promised.to == by && (promised.epoch == last || last.follows(promised.epoch))
+        };
+        let ended: Vec<_> =
+            (0..self.promises.len()).filter(|at| self.promises[*at].is_some_and(is_ended)).collect();
+        for at in &ended {
+            self.forget(*at, ids(*at));
+        }
+        ended
     }
 
     /// The node to which an item is promised now.
@@ -401,6 +429,21 @@ mod tests {
     fn voter() -> (LeaseVoter, Time) {
         let voter = LeaseVoter::new(2, L, Time::ZERO);
         (voter, Time::ZERO + quarantine_duration(L))
+    }
+
+    #[test]
+    fn a_release_of_all_claims_ends_no_later_one_and_none_of_another_process() {
+        let (mut voter, now) = voter();
+        voter.claim(X, 1, epoch(5, 1), L, now);
+        voter.claim(Y, 1, epoch(5, 3), L, now);
+
+        assert_eq!(voter.release_all(2, epoch(5, 3), ids), [0; 0], "another server");
+        assert_eq!(voter.release_all(1, epoch(6, 3), ids), [0; 0], "another process");
+        assert_eq!(voter.release_all(1, epoch(5, 2), ids), [X.0]);
+        assert_eq!((voter.promised_to(X.0, now), voter.promised_to(Y.0, now)), (None, Some(1)));
+
+        assert_eq!(voter.claim(X, 1, epoch(5, 2), L, now), ClaimDecision::Stale, "a claim that comes late");
+        assert!(voter.renew(1, epoch(5, 3).digest(Y.1), L, ids, now));
     }
 
     #[test]

@@ -21,6 +21,8 @@ pub(super) struct FocaRuntime {
     /// The timers by their due time and a serial number, which keeps the order of submission.
     timers: BTreeMap<(Time, u64), PendingTimer>,
     last_serial: u64,
+    /// The least time between two probes, if that is more than foca asks for.
+    pub(super) min_probe_period: Duration,
     parked_gossip: Option<ParkedGossip>,
     pub(super) outputs: Vec<SwimOutput>,
 }
@@ -64,6 +66,8 @@ impl Runtime<Peer> for &mut FocaRuntime {
         }
         if matches!(event, Timer::PeriodicGossip(_)) {
             self.parked_gossip = Some(ParkedGossip { event, due: self.now + after, period: after });
+        } else if matches!(event, Timer::ProbeRandomMember(_)) {
+            self.schedule(event, self.now + after.max(self.min_probe_period));
         } else {
             self.schedule(event, self.now + after);
         }

@@ -79,7 +79,7 @@ impl ReplicaManager {
 
         gossip.reindex(index_map, &config, &cx.item_index);
         let old_index = old_index.as_ref().unwrap_or(&cx.item_index);
-        leases.reindex(index_map, (old_index, &cx.item_index), (&config, &cx.lease_granters()), cx.now);
+        leases.reindex(cx, index_map, old, old_index);
         leases.apply_voter_set(cx);
         // Remember the addresses that have left their leased items, for as long as such a lease may
         // still run.

@@ -236,7 +236,11 @@ fn a_voter_with_an_old_disk_waits_for_the_longest_lease() {
             }
             cluster.network.loss = 0.1;
             time_until_taken(&mut cluster, how);
-            assert!((end..end + SECOND * 3).contains(&cluster.now), "{how}, seed {seed}: {:?}", cluster.now);
+            assert!(
+                (end..end + SECOND * 3).contains(&cluster.now),
+                "{how}, seed {seed}: {:?}, {end:?}",
+                cluster.now
+            );
         }
     }
 }

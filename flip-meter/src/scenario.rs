@@ -53,6 +53,8 @@ pub struct Scenario {
     jobs: Option<System<String>>,
     /// The number of steps so far, from which new names are made.
     events: u64,
+    /// The number of `cut` steps so far.
+    cuts: usize,
     profile: Profile,
     /// The longest virtual time that one event may take.
     patience: Duration,
@@ -101,6 +103,7 @@ impl Scenario {
             gone: Vec::new(),
             jobs: None,
             events: 0,
+            cuts: 0,
             profile: Profile::default(),
             patience: Duration::from_secs(60),
             cpu_deadline: Duration::MAX,
@@ -114,7 +117,7 @@ impl Scenario {
     /// If the cluster lacks a member that the step needs.
     pub async fn take(&mut self, step: Step) -> anyhow::Result<Option<Report>> {
         match step {
-            Step::FastProfile => self.profile = Profile::Fast,
+            Step::Profile(profile) => self.profile = profile,
             Step::FlushTime(time) => lock(&self.ledger).flush_time = time,
             Step::Patience(time) => self.patience = time,
             Step::Budget(time) => self.cpu_deadline = thread_cpu_time() + time,
@@ -170,6 +173,7 @@ impl Scenario {
             Step::Leave(count) | Step::Kill(count) | Step::KillVoter(count) => {
                 return self.stop_members(event, count);
             }
+            Step::Cut(time) => self.cut_off(time).await?,
             Step::Add => self.add_job().await?,
             Step::Tag => self.newest()?.set_tag("step", self.events).await?,
             Step::Scrape => drop(self.newest()?.metrics().await?),
@@ -181,6 +185,16 @@ impl Scenario {
     fn newest(&self) -> anyhow::Result<&Cluster> {
         let newest = self.members.values().max_by_key(|member| member.number);
         Ok(&newest.context("no member is left")?.cluster)
+    }
+
+    async fn cut_off(&mut self, time: Duration) -> anyhow::Result<()> {
+        let addr = self.members.keys().cycle().nth(self.cuts).context("no member is left")?;
+        self.cuts += 1;
+
+        self.network.isolate(*addr);
+        sleep(time).await;
+        self.network.heal();
+        Ok(())
     }
 
     async fn add_job(&mut self) -> anyhow::Result<()> {

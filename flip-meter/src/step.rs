@@ -4,6 +4,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use flip::Profile;
 
 use crate::meter::CpuLimit;
 
@@ -15,12 +16,13 @@ pub enum Step {
     Kill(usize),
     KillVoter(usize),
     Return(usize),
+    Cut(Duration),
     Add,
     Tag,
     Scrape,
     Wait(Duration),
     Rest(Duration),
-    FastProfile,
+    Profile(Profile),
     FlushTime(Duration),
     Patience(Duration),
     Budget(Duration),
@@ -36,13 +38,14 @@ Events, each of which prints a line of JSON. Without a number, it is 1:
   leave:N, kill:N   The oldest N members that do not vote leave, or are cut off
   kill-voter:N      The same for voters
   return:N          The last N members that have gone start again under their ids
+  cut:SECONDS       A member, each time another one, is cut off for so long
   add               A member adds an item to a small system. The first `add` declares it
   tag, scrape       A member sets a tag, or encodes its metrics
   wait:SECONDS      Nothing happens
   rest:SECONDS      The same, and its cost is subtracted from that of later events
 
 Settings for the events after them:
-  profile:fast      For members that start
+  profile:NAME      fast, lan or wan, for members that start
   flush:MS          How long a handler takes to return [20]
   patience:SECONDS  The longest time that an event may take [60]
   budget:SECONDS    The processor time after which the run ends with 3
@@ -64,12 +67,15 @@ impl FromStr for Step {
             "kill" => Self::Kill(count(value)?),
             "kill-voter" => Self::KillVoter(count(value)?),
             "return" => Self::Return(count(value)?),
+            "cut" => Self::Cut(seconds(value)?),
             "add" => Self::Add,
             "tag" => Self::Tag,
             "scrape" => Self::Scrape,
             "wait" => Self::Wait(seconds(value)?),
             "rest" => Self::Rest(seconds(value)?),
-            "profile" if value == "fast" => Self::FastProfile,
+            "profile" if value == "fast" => Self::Profile(Profile::Fast),
+            "profile" if value == "lan" => Self::Profile(Profile::Lan),
+            "profile" if value == "wan" => Self::Profile(Profile::Wan),
             "flush" => Self::FlushTime(seconds(value)? / 1000),
             "patience" => Self::Patience(seconds(value)?),
             "budget" => Self::Budget(seconds(value)?),

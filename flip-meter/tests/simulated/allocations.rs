@@ -24,6 +24,9 @@ const LIMITS: [(&str, f64); 7] = [
     ("kill", 3_400.0),
 ];
 
+/// The same for a second at rest. A copy of the owners would take 8.
+const LIMIT_AT_REST: f64 = 3.0;
+
 /// Returns the kilobytes that a member allocates in a second at rest, and for each step.
 async fn allocations(shards: u32) -> (f64, Vec<f64>) {
     let (mut scenario, rest) = cluster(MEMBERS, shards).await;
@@ -39,11 +42,13 @@ async fn allocations(shards: u32) -> (f64, Vec<f64>) {
 async fn no_event_allocates_more_for_each_shard_than_its_limit() {
     let (few_at_rest, few) = allocations(SHARDS[0]).await;
     let (many_at_rest, many) = allocations(SHARDS[1]).await;
-    assert!(few_at_rest > 0.0 && many_at_rest <= few_at_rest * 1.1, "{few_at_rest}, {many_at_rest}");
+    let bytes_per_shard = |few: f64, many: f64| (many - few) * 1e3 / f64::from(SHARDS[1] - SHARDS[0]);
+    let at_rest = bytes_per_shard(few_at_rest, many_at_rest);
+    assert!(few_at_rest > 0.0 && at_rest <= LIMIT_AT_REST, "{few_at_rest}, {many_at_rest}");
 
     let mut excesses = Vec::new();
     for (((steps, limit), few), many) in LIMITS.into_iter().zip(few).zip(many) {
-        let bytes_per_shard = (many - few) * 1e3 / f64::from(SHARDS[1] - SHARDS[0]);
+        let bytes_per_shard = bytes_per_shard(few, many);
         println!("{steps}: {bytes_per_shard:.0} bytes for each shard");
         if bytes_per_shard > limit {
             excesses.push(steps);

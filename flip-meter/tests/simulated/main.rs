@@ -2,6 +2,7 @@
 //! members, or with the shards that do not move, fails one of these.
 
 mod allocations;
+mod heartbeat;
 
 use flip_meter::{EventReport, Report, RestReport, Scenario};
 
@@ -102,6 +103,17 @@ async fn a_member_that_returns_under_its_id_has_its_shards_as_soon_as_a_new_one(
 
     assert_few_moves(&back);
     assert!(back.served_s.unwrap() <= new.served_s.unwrap() + 0.1, "{new:?}, {back:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_has_lost_many_leases_releases_them_and_gets_its_share_again() {
+    let (mut scenario, _) = cluster(4, 2_048).await;
+    let Some(Report::Event(cut)) = scenario.take("cut:3".parse().unwrap()).await.unwrap() else {
+        unreachable!("a cut is an event");
+    };
+
+    assert_eq!((cut.lost, cut.violations), (512, 0), "{cut:?}");
+    assert_eq!(event(&mut scenario, "wait:10").await.load, [512, 512]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -311,7 +311,8 @@ impl EffectHandler for Agent {
             Effect::Event(event) => {
                 match event {
                     // Events about this node's items need no new snapshot. The owners come from the
-                    // facts, also for this member, and a change of those is noticed by its revision.
+                    // facts, also for this member, and a change of those is noticed by its
+                    // revision.
                     Event::Item { .. } | Event::Lease { held: true, .. } => {}
                     Event::Lease { item, held: false } => self.handlers.unshare(item_id(&config, item)),
                     Event::MemberUp { .. } | Event::MemberDown { .. } | Event::MemberLeft { .. } => {

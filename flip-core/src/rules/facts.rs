@@ -249,8 +249,8 @@ impl FactStore {
         Some(changes)
     }
 
-    /// Applies the changes of this node's own facts, and numbers the result. Returns the deltas that
-    /// lead to it, one for each datagram. There are none if more has changed than a delta can
+    /// Applies the changes of this node's own facts, and numbers the result. Returns the deltas
+    /// that lead to it, one for each datagram. There are none if more has changed than a delta can
     /// express: it has only the states of items and `departing`.
     pub(crate) fn apply_own(&mut self, me: usize, update: OwnFactsUpdate, now: Time) -> Vec<FactsDelta> {
         let OwnFactsUpdate { generation, departing, states, unfit, host_has } = update;
@@ -281,11 +281,13 @@ impl FactStore {
         }
 
         let mut parts: Vec<_> = for_wire.chunks(limits::FACTS_PER_DATAGRAM).collect();
-        if parts.is_empty() {
+        if !fits_deltas {
+            parts.clear();
+        } else if parts.is_empty() {
             // No item has changed, but an empty delta still carries `departing`.
             parts.push(&[]);
         }
-        let numbered = (own.seq + 1..).zip(parts).filter(|_| fits_deltas);
+        let numbered = (own.seq + 1..).zip(parts);
         let deltas: Vec<_> = numbered
             .map(|(seq, part)| FactsDelta { generation, seq, departing, changes: part.to_vec() })
             .collect();

@@ -20,7 +20,8 @@ impl Driver {
     /// Takes at most [`MAX_DATAGRAMS_PER_TURN`] datagrams. Returns whether there may be more.
     ///
     /// They get as much time as all other work has had since the last call. Otherwise a busy node
-    /// would fall ever further behind, and read the answers to its renewals when the leases are over.
+    /// would fall ever further behind, and read the answers to its renewals when the leases are
+    /// over.
     pub(super) fn receive_datagrams(
         &mut self,
         app: &mut impl EffectHandler,

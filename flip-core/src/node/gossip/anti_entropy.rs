@@ -114,7 +114,8 @@ impl Gossip {
         self.sync.knows_flags |= digest.marks == own.marks;
         cx.history.record_digest_comparison(cx.hash_of(server), differs, cx.now);
 
-        // In a large cluster some news is nearly always on its way, and the whole state is long.
+        // With many servers or items, some news is nearly always on its way, and the whole state is
+        // long.
         let min_duration = if cx.can_be_overloaded() { limits::STALE_FACTS_TIMEOUT } else { Duration::ZERO };
         let keeps_differing = self.sync.has_differed_for(differs, min_duration, cx.now);
 

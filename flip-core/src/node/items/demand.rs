@@ -98,8 +98,8 @@ impl Items {
             _ if is_assigned_here => ItemDemand::Here,
             // This node has begun to take the stranded item, and goes on with that.
             ItemState::Acquiring if is_stranded => ItemDemand::Here,
-            // `may_inherit` is false just after a config change in a large cluster, when nearly all
-            // items look stranded.
+            // `may_inherit` is false just after a config change with many servers or items, when
+            // nearly all items look stranded.
             ItemState::Standby
                 if is_stranded && self.may_inherit(base) && !self.is_held_by_another(base, at) =>
             {

@@ -164,7 +164,8 @@ impl NodeLeases {
     pub(crate) fn claim_missing_grants(&mut self, cx: &Ctx, members: &Membership, voter: usize) {
         // Pending claims go to that voter anyway.
         let lacks_some = self.holder.granted_count(voter) + self.pending_claims.len() < self.holder.count();
-        if !lacks_some || !members.view.is_up(voter) && voter != cx.config.me {
+        let is_up = voter == cx.config.me || members.view.is_up(voter);
+        if !lacks_some || !is_up {
             return;
         }
 

@@ -30,8 +30,8 @@ pub(super) fn has_heartbeat(config: &Config) -> bool {
     config.systems.iter().all(System::is_embedded)
 }
 
-/// Returns how long after a renewal a voter casts no ballot. The rest of the lease is for the verdict
-/// and the next holder's claim.
+/// Returns how long after a renewal a voter casts no ballot. The rest of the lease is for the
+/// verdict and the next holder's claim.
 fn ballot_delay(lease: Duration) -> Duration {
     lease * 15 / 16
 }

@@ -272,8 +272,8 @@ struct RenewalState {
     acknowledged: Option<Time>,
     /// Number of renewals in a row that were sent without an answer to the one before.
     unanswered: u32,
-    /// When the last claims were sent, until this voter answers them. Before the answer, a renewal would
-    /// name fewer items than the voter may have granted.
+    /// When the last claims were sent, until this voter answers them. Before the answer, a renewal
+    /// would name fewer items than the voter may have granted.
     claims_sent_at: Option<Time>,
     /// How long the voter's last answer to a claim or a renewal took.
     round_trip: Duration,

@@ -86,7 +86,8 @@ impl NodeLeases {
             rekey(first_lease_deadlines, new_position);
         }
         if !to.keeps_servers() {
-            // Each claim has a fencing token, with the votes for that token by the voter's position.
+            // Each claim has a fencing token, with the votes for that token by the voter's
+            // position.
             for token in tokens.0.values_mut().filter(|token| !token.votes.is_empty()) {
                 to.by_server(&mut token.votes);
             }

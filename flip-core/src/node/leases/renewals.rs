@@ -101,7 +101,7 @@ impl NodeLeases {
     /// unless the rounds do their job.
     fn renewal_pause(&self, cx: &Ctx, members: &Membership, voter: usize, usual: Duration) -> Duration {
         let sent = self.renewals.get(&voter).and_then(|renewal| renewal.sent);
-        let Some(sent) = sent.filter(|_| self.next_round(cx, members).is_some()) else { return usual };
+        let (Some(sent), Some(_)) = (sent, self.next_round(cx, members)) else { return usual };
 
         let interval = self.renewal_interval(cx);
         let timeout = self.tick_interval().max(2 * self.quorum_round_trip(cx)).min(self.lease / 8);

@@ -37,8 +37,8 @@ pub(crate) const PINGS_BEFORE_SUSPICION: u32 = 1;
 /// Number of windows for which a voter's report that it hears the subject is valid.
 pub(crate) const OPPOSING_BALLOT_WINDOWS: u32 = 3;
 
-/// In a large cluster, all cases together send only as many pings as this many cases would. See
-/// `case_slowdown_factor`.
+/// In a cluster with much work, all cases together send only as many pings as this many cases
+/// would. See `case_slowdown_factor`.
 const CASES_AT_FULL_RATE: usize = 2;
 
 /// The most pings that a server of a pair sends in the time of one, and the shortest pause between
@@ -226,8 +226,8 @@ impl Membership {
     }
 
     /// Returns the factor by which the pings of each case are slowed down, so that all cases of a
-    /// large cluster share one budget: late answers open many cases at once. A voter without a
-    /// recent stall is exempt, because verdicts wait for its ballots.
+    /// cluster with much work share one budget: late answers open many cases at once. A voter
+    /// without a recent stall is exempt, because verdicts wait for its ballots.
     fn case_slowdown_factor(&self, cx: &Ctx) -> u32 {
         if !cx.can_be_overloaded() || (cx.is_voter() && !self.has_recent_stall(cx.now)) {
             return 1;

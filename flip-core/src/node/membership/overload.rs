@@ -3,8 +3,8 @@
 //! more than 16 servers, or more items than fit into one turn.
 //!
 //! A node counts as overloaded if its event loop has recently [stalled](super::stall), if its
-//! steps fall behind, or if a large change of the catalog is spreading. Other parts of the node stretch their pauses and
-//! timeouts by the values from this file.
+//! steps fall behind, or if a large change of the catalog is spreading. Other parts of the node
+//! stretch their pauses and timeouts by the values from this file.
 
 use std::time::Duration;
 

@@ -75,9 +75,9 @@ impl Membership {
     }
 
     /// Returns how long after its ping a pong is accepted. Normally that is the time after which a
-    /// case opens (`open_after`). A cluster with much work allows the duration of a case (`window`), and
-    /// more under overload, because each ignored pong leaves a case open, whose pings would delay
-    /// all answers even more.
+    /// case opens (`open_after`). A cluster with much work allows the duration of a case
+    /// (`window`), and more under overload, because each ignored pong leaves a case open, whose
+    /// pings would delay all answers even more.
     pub(crate) fn pong_timeout(&self, cx: &Ctx) -> Duration {
         let timing = &cx.config.timing;
         if cx.can_be_overloaded() { timing.window() * self.overload_factor(cx) } else { timing.open_after() }

@@ -98,9 +98,9 @@ impl Membership {
         cx.timers.set(NodeTimer::TransportProbe, cx.now + limits::PATH_RETRY_BACKOFF[0]);
 
         let all_healthy = self.view.all_up() && self.cases.is_empty() && cx.channel.transports.is_empty();
-        // A large cluster skips the probes while servers start (the timer `NeverSeen` runs) or this
-        // node is overloaded. A node that has never had a quorum probes anyway: its UDP may be
-        // blocked altogether.
+        // A cluster with much work skips the probes while servers start (the timer `NeverSeen`
+        // runs) or this node is overloaded. A node that has never had a quorum probes anyway: its
+        // UDP may be blocked altogether.
         let is_busy = cx.timers.has(&NodeTimer::NeverSeen) || self.has_recent_stall(cx.now);
         let skips_round = cx.can_be_overloaded() && self.ever_had_quorum && is_busy;
         if all_healthy || skips_round || self.leaving.is_some() || self.is_removed() {

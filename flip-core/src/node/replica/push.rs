@@ -359,8 +359,8 @@ impl ReplicaManager {
     }
 }
 
-/// Returns the pause after a push was sent. In a large cluster it doubles: an answer is more likely
-/// to be late there than lost.
+/// Returns the pause after a push was sent. With many servers or items it doubles: an answer is
+/// more likely to be late than lost.
 fn push_backoff(base: &LowerLayers, push: &EntryPush) -> Duration {
     let attempts = push.attempts.min(MAX_PUSH_ATTEMPTS);
     let factor = if base.cx.can_be_overloaded() { 2 << attempts.min(3) } else { attempts };

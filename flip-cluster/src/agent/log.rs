@@ -18,6 +18,12 @@ impl Agent {
             // In a program, these come for all items of a system at once, and the cause has a line of
             // its own.
             Event::Usable { .. } | Event::Returning { .. } => return,
+            // The same goes for this one, unless the item's handler has failed.
+            Event::Item { item, from: ItemState::Failing, to: ItemState::Standby, .. }
+                if !self.failing.contains(&item_id(config, *item)) =>
+            {
+                return;
+            }
             Event::Item { item, to: ItemState::Failing, .. }
                 if self.resigned.contains(&item_id(config, *item)) =>
             {

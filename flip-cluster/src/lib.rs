@@ -130,7 +130,7 @@
 //! | what happens | result |
 //! | --- | --- |
 //! | a member calls `leave` | its leases are revoked, and each item moves when its handler has returned |
-//! | a member dies, is paused or is cut off | its handlers are dropped, and its items move when their leases have run out: after 2 s, or 1 s with `Profile::Fast`; twice that in an overloaded cluster of more than 16 members |
+//! | a member dies, is paused or is cut off | its handlers are dropped, and its items move when their leases have run out: after 2 s, or 1 s with `Profile::Fast`; twice that in an overloaded cluster of more than 16 members or 512 items |
 //! | a revoked handler fails, or takes longer than its `grace` of 10 s | the item moves; flip logs an error, and for a handler of `SystemBuilder::run`, `leave` returns it |
 //! | a handler returns, fails or panics by itself | it starts again a second later |
 //! | it fails or panics three times, or exceeds its `warm_up` | another member gets the item; this one tries again after 30 s, and ever less often |

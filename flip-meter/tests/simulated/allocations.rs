@@ -15,13 +15,13 @@ const SHARDS: [u32; 2] = [256, 2_048];
 /// when a change allows it. The steps that still make a new `Config` have thousands.
 const LIMITS: [(&str, f64); 7] = [
     ("tag", 20.0),
-    ("scrape", 70.0),
+    ("scrape", 20.0),
     // The first one declares the system.
-    ("add add", 3_000.0),
-    ("join", 8_200.0),
-    ("leave", 2_800.0),
-    ("return", 6_000.0),
-    ("kill", 3_400.0),
+    ("add add", 2_400.0),
+    ("join", 6_300.0),
+    ("leave", 2_300.0),
+    ("return", 5_000.0),
+    ("kill", 2_300.0),
 ];
 
 /// The same for a second at rest. A copy of the owners would take 8.

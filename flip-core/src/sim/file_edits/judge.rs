@@ -15,10 +15,8 @@ struct Write {
     value: Option<u64>,
     begun: u64,
     confirmed: Option<u64>,
-    /// True if a later change of the same template has replaced it, and given it its value.
+    /// True if a later change of the same template has replaced it.
     is_withdrawn: bool,
-    /// True if a server has begun to load it, and so may merge it even after it was withdrawn.
-    is_loaded: bool,
 }
 
 #[derive(Default)]
@@ -48,8 +46,8 @@ impl Judge {
 
     pub(super) fn begin(&mut self, key: Key, value: Option<u64>) -> WriteId {
         let begun = self.tick();
-        let write = Write { key, value, begun, confirmed: None, is_withdrawn: false, is_loaded: false };
-        self.writes.insert(begun as WriteId, write);
+        self.writes
+            .insert(begun as WriteId, Write { key, value, begun, confirmed: None, is_withdrawn: false });
         begun as WriteId
     }
 
@@ -64,18 +62,9 @@ impl Judge {
         self.writes.get(&id).is_some_and(|write| write.confirmed.is_none())
     }
 
-    pub(super) fn note_load(&mut self, id: WriteId) {
-        if let Some(write) = self.writes.get_mut(&id) {
-            write.is_loaded = true;
-        }
-    }
-
-    /// Replaces a write by a later one of the same template. If a server still merges the earlier
-    /// file, its next reload brings the later `value`.
-    pub(super) fn withdraw(&mut self, id: WriteId, value: Option<u64>) {
+    pub(super) fn withdraw(&mut self, id: WriteId) {
         if let Some(write) = self.writes.get_mut(&id) {
             write.is_withdrawn = true;
-            write.value = value;
         }
     }
 
@@ -106,7 +95,7 @@ impl Judge {
         if last_begun.is_none() {
             allowed.insert(self.settled.get(key));
         }
-        for write in writes().filter(|write| !write.is_withdrawn || write.is_loaded) {
+        for write in writes().filter(|write| !write.is_withdrawn) {
             let is_ended = write.confirmed.is_some_and(|confirmed| Some(confirmed) < last_begun);
             if !is_ended {
                 allowed.insert(write.value);

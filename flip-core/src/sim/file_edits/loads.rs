@@ -69,7 +69,7 @@ impl Admin {
             for earlier in self.file_writes.iter().filter(|it| it.key == key && it.machine == machine) {
                 is_undo |= self.judge.is_open(earlier.id);
                 if machine.is_none() {
-                    self.judge.withdraw(earlier.id, value);
+                    self.judge.withdraw(earlier.id);
                 }
             }
 
@@ -143,7 +143,6 @@ impl Admin {
             }
 
             write.load_count += 1;
-            self.judge.note_load(write.id);
             let is_change_here = before.as_ref().is_some_and(|before| before.get(write.key) != write.value);
             if write.is_unique || is_change_here && !write.is_undo && !is_outdated {
                 writes.push(write.id);

@@ -82,6 +82,8 @@ pub use list::{
 };
 pub(crate) use local::LibrarySettings;
 pub use local::{LocalSettings, ResolvedScript, open};
+#[cfg(any(test, feature = "sim"))]
+pub(crate) use merge::UNKNOWN_ORDER;
 #[doc(hidden)]
 pub use merge::{FileRefusal, MergePreview, MergeScope};
 pub(crate) use merge::{LoadedFile, MergePlan, describe_differences, describe_effect};

@@ -59,6 +59,10 @@ impl Servers {
     }
 }
 
+fn has_refused_file(status: &Status) -> bool {
+    status.catalog.as_ref().is_some_and(|catalog| catalog.invalid.is_some())
+}
+
 #[test]
 #[ignore = "system"]
 fn files_and_commands_each_change_their_own_part() {
@@ -107,9 +111,7 @@ fn a_daemon_whose_file_is_refused_keeps_its_config_and_is_degraded() {
     servers.put(1, &["x", "z"]);
     servers.local.kill(1).unwrap();
     servers.boot(1);
-    let is_refused =
-        |status: &Status| status.catalog.as_ref().is_some_and(|catalog| catalog.invalid.is_some());
-    servers.local.watch(1).unwrap().until(TIMEOUT, is_refused).unwrap();
+    servers.local.watch(1).unwrap().until(TIMEOUT, has_refused_file).unwrap();
     assert!(servers.flip(1, &["status"], 1).contains("the cluster runs version 5"));
 
     // The edit is not lost by that.
@@ -117,6 +119,33 @@ fn a_daemon_whose_file_is_refused_keeps_its_config_and_is_degraded() {
     servers.put(1, &["x", "z"]);
     servers.flip(1, &["reload"], 0);
     servers.await_items(&["x", "y", "z"]);
+}
+
+#[test]
+#[ignore = "system"]
+fn a_server_that_returns_with_an_outdated_edit_does_not_undo_a_command() {
+    let mut servers = Servers::start(2028);
+    let put_failback = |servers: &mut Servers, n: usize, failback: &str| {
+        servers.first["cluster"]["system"]["items"]["failback"] = json!(failback);
+        servers.put(n, &["x"]);
+    };
+    let has_command = |servers: &Servers| servers.flip(1, &["export"], 0).contains(r#""failback": "17s""#);
+
+    servers.local.kill(1).unwrap();
+    put_failback(&mut servers, 1, "7s");
+    put_failback(&mut servers, 0, "12s");
+    servers.flip(0, &["reload"], 0);
+    servers.flip(0, &["system", "set", "items", "failback=17s"], 0);
+
+    servers.boot(1);
+    servers.local.watch(1).unwrap().until(TIMEOUT, has_refused_file).unwrap();
+    assert!(servers.flip(1, &["status"], 1).contains("it changes system items (failback)"));
+    assert!(has_command(&servers));
+
+    put_failback(&mut servers, 1, "12s");
+    servers.flip(1, &["reload"], 0);
+    servers.await_items(&["x"]);
+    assert!(has_command(&servers));
 }
 
 #[test]

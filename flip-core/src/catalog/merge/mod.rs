@@ -3,7 +3,7 @@
 //! reload, `node::replica::file_merge` makes a `MergePlan` and applies it to the catalog.
 //!
 //! A *key* is one setting of an *entry*: a server, a system, an item or the cluster's settings. The
-//! new file is compared with three states, by four rules:
+//! new file is compared with three states, by five rules:
 //!
 //! | state | kept by | is |
 //! | --- | --- | --- |
@@ -22,6 +22,9 @@
 //!   repetition of an earlier change. It is a revert only if the order of the values is known: this
 //!   server has loaded the present value, and the server that set the present value had loaded the
 //!   previous one. A repetition does not undo a command.
+//! - F5: The file of a start may have been on its disk for long. If it changes a key that another
+//!   file and then a command have changed since *loaded*, nobody knows which came last. The start
+//!   refuses it, and leaves the choice to a reload.
 //!
 //! For example, files on server A set a key to 10 and then to 20, and a command sets the key to 30.
 //! Server B has loaded neither file, and now loads a new one that has 10. B has never loaded the
@@ -50,10 +53,14 @@ pub(crate) use self::loaded::LoadedFile;
 pub use self::preview::MergePreview;
 pub(crate) use self::preview::{describe_differences, describe_effect};
 use super::change::CatalogTransaction;
-use super::compare::EntryChanges;
+use super::compare::{EntryChanges, format_names};
 use super::entry::{CatalogKey, LamportStamp};
 use super::file::FileLayer;
 use super::store::Catalog;
+
+/// The reason for a refusal by rule F5.
+pub(crate) const UNKNOWN_ORDER: &str =
+    "but may be outdated, because another server's file and then a command have changed that too";
 
 /// How much of a file counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -141,6 +148,37 @@ impl<'f> MergePlan<'f> {
     /// Returns whether the catalog stays as it is.
     pub(crate) fn is_empty(&self) -> bool {
         !self.becomes_latest && self.running_changes.is_empty()
+    }
+
+    /// Checks that a start may merge the file (F5).
+    ///
+    /// # Errors
+    /// If the file would undo a command, and may be older than it.
+    pub(crate) fn check_order_at_start(&self, catalog: &Catalog) -> Result<(), FileRefusal> {
+        // Flattening the running config is slow, and few keys have a value that was not loaded.
+        let running = LazyCell::new(|| Entries::running_changes(catalog));
+        let undoes_command = |key: &CatalogKey, path: &KeyPath| {
+            let value = running.value(key, path);
+            let is_by_command = running.0.contains_key(key) && value != self.applied.value(key, path);
+            is_by_command && value != self.entries.value(key, path)
+        };
+
+        let mut contested = Vec::new();
+        for (key, change) in &self.running_changes {
+            let EntryChange::Change(paths) = change else { continue };
+            let paths: Vec<_> = paths
+                .iter()
+                .filter(|path| self.has_unloaded_value(key, path) && undoes_command(key, path))
+                .collect();
+            if !paths.is_empty() {
+                contested.push(entries::name_with_keys(key, paths));
+            }
+        }
+
+        if contested.is_empty() {
+            return Ok(());
+        }
+        Err(FileRefusal::Conflict(format!("it changes {}, {UNKNOWN_ORDER}", format_names(&contested))))
     }
 
     /// Returns whether another file has given a key a value that this server has not loaded.

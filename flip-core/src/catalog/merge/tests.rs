@@ -67,6 +67,13 @@ impl Cluster {
         self.load_as(id, file, MergeScope::Changes).unwrap()
     }
 
+    /// Returns whether a start of the server would merge the file.
+    fn check_start(&mut self, id: &'static str, file: &Value) -> Result<(), FileRefusal> {
+        let layer = read(file, id).0;
+        self.catalog.own_files.loaded = self.loaded.get(id).cloned();
+        MergePlan::new(&self.catalog, &layer, id, MergeScope::Changes)?.check_order_at_start(&self.catalog)
+    }
+
     fn command(&mut self, edit: Value) {
         let edit: Edit = serde_json::from_value(edit).unwrap();
         let (mut changes, stamp) = (CatalogTransaction::default(), self.catalog.next_stamp(2));
@@ -159,6 +166,29 @@ fn a_server_that_catches_up_after_its_late_file_keeps_a_command_but_a_revert_und
         cluster.load(server, &with_priority(7));
         assert_eq!(cluster.running()["servers"]["a"]["priority"], priority, "on {server}");
     }
+}
+
+#[test]
+fn a_start_leaves_it_to_a_reload_whether_its_file_is_later_than_a_command() {
+    let with_failback = |failback: &str| with_setting("failback", json!(failback));
+    let late = with_failback("7s");
+
+    let mut cluster = Cluster::new(&file(|_| ()));
+    cluster.load("a", &with_failback("10s"));
+    cluster.load("a", &with_failback("12s"));
+    assert_eq!(cluster.check_start("b", &late), Ok(()), "there is no command to undo");
+
+    cluster.set("failback", json!("17s"));
+    let refusal = cluster.check_start("b", &late).unwrap_err().to_string();
+    assert!(refusal.contains("it changes system ip (failback), but may be outdated"), "{refusal}");
+
+    assert_eq!(cluster.check_start("a", &late), Ok(()), "a has loaded the latest value");
+    assert_eq!(cluster.check_start("b", &with_failback("12s")), Ok(()), "the current file");
+    assert_eq!(cluster.check_start("b", &with_failback("17s")), Ok(()), "the value of the command");
+    assert_eq!(cluster.check_start("b", &with_setting("when_all_fail", json!("release"))), Ok(()));
+
+    cluster.load("b", &late);
+    assert_eq!(cluster.system()["failback"], "7s");
 }
 
 #[test]

@@ -211,15 +211,21 @@ impl Replica {
         let MergeRequest { file, local, scope, may_lack_edits } = merge;
         // Only the request of a start has no `local`. A reload may have overtaken that request,
         // either in an earlier write (nothing is unmerged any more) or in this one (`staged`).
-        let is_outdated =
-            local.is_none() && (self.catalog.own_files.unmerged.is_none() || staged.merged.is_some());
+        let is_start = local.is_none();
+        let is_outdated = is_start && (self.catalog.own_files.unmerged.is_none() || staged.merged.is_some());
         if is_outdated {
             return Err("a reload has replaced the file of the start".into());
         }
 
         let stamp = self.next_stamp(changes);
         let plan = MergePlan::new(&self.catalog, file, &self.local.id, *scope);
-        let made = match plan.and_then(|plan| plan.apply(&mut self.catalog, changes, stamp)) {
+        let made = plan.and_then(|plan| {
+            if is_start {
+                plan.check_order_at_start(&self.catalog)?;
+            }
+            plan.apply(&mut self.catalog, changes, stamp)
+        });
+        let made = match made {
             Ok(made) => made,
             Err(refusal) => {
                 // An *old copy* is a file that the cluster has seen before and has since moved

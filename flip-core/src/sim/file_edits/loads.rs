@@ -7,7 +7,7 @@ use rand::seq::SliceRandom;
 use super::Admin;
 use super::document::{Document, Key};
 use super::judge::WriteId;
-use crate::catalog::{FileLayer, MergeScope};
+use crate::catalog::{FileLayer, MergeScope, UNKNOWN_ORDER};
 use crate::interface::{ChangeMode, ChangeOptions, CommandFailure, FailureKind, NodeInput};
 use crate::io::Command;
 use crate::sim::fleet::files::name_of;
@@ -227,6 +227,30 @@ impl Admin {
 
         // These stay open for good: the next load will not see them as changes.
         self.file_writes.retain(|write| write.machine != Some(at));
+    }
+
+    /// Returns a server whose status says that the file of its start may be older than a command.
+    pub(super) fn contested_start(&self) -> Option<usize> {
+        self.files.keys().copied().find(|at| {
+            let catalog = self.fleet.machines[*at].node.as_ref().and_then(|node| node.catalog());
+            let rejection = catalog.and_then(|catalog| catalog.file_rejection.as_ref());
+            rejection.is_some_and(|why| why.contains(UNKNOWN_ORDER))
+        })
+    }
+
+    /// Does what that status says: installs the template if there is one, and reloads. The admin
+    /// believes the status only if a command has set a key that the file has changed.
+    pub(super) fn settle_contested_start(&mut self, at: usize) {
+        let is_commanded = |write: &FileWrite| self.commanded_keys.contains(&write.key);
+        if !self.file_writes.iter().any(is_commanded) {
+            self.fail(format!("{} has refused its file for a command that nobody typed", name_of(at)));
+        }
+
+        if let Some(template) = self.template.clone() {
+            self.put_file(at, template);
+        }
+        self.reload(at);
+        self.run_until(ANSWER_TIMEOUT, |admin| admin.loads.get(&at).is_none_or(|it| it.request.is_none()));
     }
 
     /// Ends the starts whose file is merged and has reached all servers.

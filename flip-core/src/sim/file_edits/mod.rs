@@ -98,6 +98,8 @@ struct Admin {
     backups: Vec<Document>,
     /// The keys that some file has had, and lost again.
     removed_keys: BTreeSet<Key>,
+    /// The keys that some command has set.
+    commanded_keys: BTreeSet<Key>,
     /// The reloads and starts that have not ended, by machine.
     loads: BTreeMap<usize, Load>,
     /// The commands that have no answer yet, by request.
@@ -135,6 +137,7 @@ impl Admin {
             history: BTreeSet::from([first.clone()]),
             backups: vec![first.clone()],
             removed_keys: BTreeSet::new(),
+            commanded_keys: BTreeSet::new(),
             loads: BTreeMap::new(),
             commands: BTreeMap::new(),
             answers: BTreeMap::new(),
@@ -245,8 +248,17 @@ impl Admin {
     }
 
     fn await_health(&mut self) {
-        if !self.run_until(RECOVERY_TIMEOUT, |admin| admin.problem().is_none()) {
-            self.fail(self.problem().unwrap_or_default());
+        // Each server has at most one start that asks for a reload.
+        for _ in 0..=self.files.len() {
+            let needs_admin = |admin: &Self| admin.problem().is_none() || admin.contested_start().is_some();
+            self.run_until(RECOVERY_TIMEOUT, needs_admin);
+
+            let Some(at) = self.contested_start() else { break };
+            self.settle_contested_start(at);
+        }
+
+        if let Some(problem) = self.problem() {
+            self.fail(problem);
         }
     }
 

@@ -155,6 +155,7 @@ impl Admin {
         let request = self.next_number();
         self.fleet.note(Some(at), || format!("$ set {key:?} to {value:?} ({request})"));
 
+        self.commanded_keys.insert(key);
         self.commands.insert(request, self.judge.begin(key, value));
         let command = Command::from_edits(vec![edit], false);
         self.fleet

@@ -10,7 +10,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use flip_core::catalog::Edit;
-use flip_core::config::Config;
+use flip_core::internal::Model;
 use flip_core::internal::{Declaration, DeclarationKind, EditScope, check_system_names};
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
@@ -186,7 +186,7 @@ impl<T: Item> System<T> {
 
     /// Makes the edits that `plan` returns for the current config, if the items of this system may
     /// change.
-    async fn edit_items(&self, plan: impl Fn(&Config) -> Result<Vec<Edit>, Error>) -> Result<(), Error> {
+    async fn edit_items(&self, plan: impl Fn(&Model) -> Result<Vec<Edit>, Error>) -> Result<(), Error> {
         if self.kind != DeclarationKind::Spread {
             return Err(Error::invalid(format!("the items of {} are fixed; use `spread`", self.name)));
         }

@@ -17,17 +17,17 @@ pub use self::declaration::{Declaration, DeclarationConflict, DeclarationKind, E
 pub use self::member::{MemberOptions, MemberSettings, MemberTiming};
 pub use self::turns::ItemTurn;
 use crate::base::id::ItemId;
-use crate::config::{Config, SHARD_COUNT, System};
+use crate::config::{Model, ModelSystem, SHARD_COUNT};
 use crate::node::Node;
 
 /// Returns the cluster's number of shards of a system.
 #[must_use]
-pub fn shard_count(system: &System) -> usize {
+pub fn shard_count(system: &ModelSystem) -> usize {
     // A system from an older release has only its items.
-    stored_shard_count(system).unwrap_or_else(|| system.items.iter().filter(|item| !item.retired).count())
+    stored_shard_count(system).unwrap_or_else(|| system.items.named_len())
 }
 
-fn stored_shard_count(system: &System) -> Option<usize> {
+fn stored_shard_count(system: &ModelSystem) -> Option<usize> {
     usize::try_from(system.config.get(SHARD_COUNT)?.as_u64()?).ok()
 }
 
@@ -39,8 +39,9 @@ pub fn is_shard_of(item: &str, count: usize) -> bool {
 
 /// Returns the names of the items of a system; none if the config lacks it.
 #[must_use]
-pub fn item_names<'a>(config: &'a Config, system: &str) -> BTreeSet<&'a str> {
-    let items = config.systems.iter().filter(|known| known.name == system).flat_map(|known| &known.items);
+pub fn item_names<'a>(config: &'a Model, system: &str) -> BTreeSet<&'a str> {
+    let items =
+        config.systems.iter().filter(|known| known.name == system).flat_map(|known| known.items.iter());
     items.filter(|item| !item.retired).map(|item| &*item.name).collect()
 }
 
@@ -49,7 +50,7 @@ pub fn item_names<'a>(config: &'a Config, system: &str) -> BTreeSet<&'a str> {
 /// reached this share.
 #[must_use]
 pub fn fair_share(node: &Node, system: &str) -> Option<usize> {
-    let config = node.config();
+    let config = node.model();
     let position = config.systems.iter().position(|known| known.name == system)?;
     if !config.takes_part(config.me, position) {
         return None;
@@ -63,8 +64,7 @@ pub fn fair_share(node: &Node, system: &str) -> Option<usize> {
     // Members that are down count too. That gives a smaller share, which this member still has
     // after they return.
     let members = (0..config.servers.len()).filter(|server| config.takes_part(*server, position));
-    let items = config.systems[position].items.iter().filter(|item| !item.retired);
-    Some(items.count() / members.count())
+    Some(config.systems[position].items.named_len() / members.count())
 }
 
 /// Returns the position of the server that owns an item, among those that `is_member` accepts.
@@ -74,7 +74,7 @@ pub fn item_owner(node: &Node, item: ItemId, is_member: impl Fn(usize) -> bool) 
     // age. Only this member's own state counts then.
     let holders = node
         .active_holders(item)
-        .filter(|(server, _)| is_member(*server) && (node.has_quorum() || *server == node.config().me));
+        .filter(|(server, _)| is_member(*server) && (node.has_quorum() || *server == node.model().me));
 
     // If the news of a release is late, two members seem to hold an item. The owner is the member
     // that took it last.

@@ -21,7 +21,7 @@ use std::time::Duration;
 use crate::base::event::Event;
 use crate::base::id::{ItemId, ItemRef};
 use crate::catalog::MergeScope;
-use crate::config::{Config, System};
+use crate::config::{Model, System};
 use crate::io::{
     AddressResponder, CheckCall, CheckFault, Command, DrainingConnections, HookCall, Neighbour, PostCall,
     RefreshCall, StreamFault,
@@ -49,7 +49,7 @@ pub enum NodeInput<'a> {
     /// That applies to the force that follows.
     VouchForSeeds,
     /// Another config of the same cluster, for a node without a catalog.
-    Config(Arc<Config>),
+    Config(Arc<Model>),
 
     /// A datagram has arrived.
     Datagram { from: SocketAddr, data: &'a [u8] },
@@ -250,7 +250,7 @@ pub enum StateWrite {
 #[derive(Debug)]
 pub enum Effect {
     /// The node uses this config from here on. Positions in later inputs and outputs refer to it.
-    Config(Arc<Config>),
+    Config(Arc<Model>),
     /// Something has happened.
     Event(Event),
     /// Run a hook.
@@ -267,7 +267,7 @@ pub enum Effect {
     Monitor { id: ItemId, item: ItemRef },
     /// Find out what this host lacks to bring up these items of a config that is not in use. Only a
     /// driver that has set `HostSetup::inspects_host` is asked.
-    InspectHost { id: u64, config: Arc<Config>, items: Vec<ItemRef> },
+    InspectHost { id: u64, config: Arc<Model>, items: Vec<ItemRef> },
     /// Stop announcing an item, because another server is about to take it.
     StopAnnouncing { item: ItemRef },
     /// Probe with ARP or NDP whether a host still has an item.

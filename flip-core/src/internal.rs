@@ -3,6 +3,7 @@
 pub use crate::base::secret::{Secret, without_arguments};
 pub use crate::base::{codec, limits, text};
 pub use crate::config::key_path::{KeyPath, PathStep};
+pub use crate::config::model::{ItemChanges, ItemList, Model, ModelItem, ModelSystem, item_visits};
 pub use crate::config::names::check_system_names;
 pub use crate::config::nearest::nearest;
 pub use crate::config::reference::editions::{EDITIONS, sections_of};
@@ -19,7 +20,9 @@ pub use crate::lifecycle::{
     ExchangeError, IsLocal, JoinError, JoinProcedure, JoinTarget, Lifecycle, LifecycleInput, LifecycleOutput,
     NodeRun, Server, ServerFile, StoredMembership, StoredNodeState, WaitReason,
 };
+pub use crate::node::explain::gauges::HealthGauges;
 pub use crate::node::explain::partial_status::{ItemSelection, PartialStatus};
+pub use crate::node::explain::snapshot::StatusSnapshot;
 pub use crate::node::gossip::script_facts::{check_fact_limits, check_fact_name};
 pub use crate::node::released::{internal_input, released_output};
 pub use crate::node::setup::{HostSetup, NodeSetup, Protocol};

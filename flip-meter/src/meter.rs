@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use flip::test::{Instrumentation, MemberTask};
 use flip_core::Node;
+use flip_core::internal::item_visits;
 use flip_core::tally::Counters;
 use flip_runtime::environment::Endpoint;
 use flip_runtime::os::lock;
@@ -57,6 +58,7 @@ pub(crate) struct Account {
     pub(crate) cpu_time: Duration,
     /// The bytes that it has allocated, whether or not it has freed them since.
     pub(crate) allocated: u64,
+    pub(crate) item_visits: u64,
     /// The processor time of the longest turn since the last [`Meter::reset_longest_turns`].
     pub(crate) longest_turn: Duration,
     /// The datagrams that it sent, and the exchanges that it began on streams.
@@ -196,11 +198,12 @@ impl Meter {
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), flip::Error>> {
         self.state().begin_poll(member);
-        let allocated_before = heap::requested();
+        let (allocated_before, visits_before) = (heap::requested(), item_visits());
         let result = task.as_mut().poll(cx);
 
         let mut state = self.state();
         state.accounts[member].allocated += heap::requested() - allocated_before;
+        state.accounts[member].item_visits += item_visits() - visits_before;
         state.end_poll(member);
         result
     }
@@ -226,7 +229,7 @@ impl Instrumentation for Meter {
 
         let account = &mut accounts[poll.member];
         account.longest_turn = account.longest_turn.max(turn);
-        account.is_voter = node.config().voters.contains(&node.config().me);
+        account.is_voter = node.model().voters.contains(&node.model().me);
         account.generation = node.generation();
         account.counters.clone_from(node.counters());
     }

@@ -27,6 +27,8 @@ pub struct Cost {
     pub messages: f64,
     pub kb: f64,
     pub allocated_kb: f64,
+    /// How often an item of the config was looked at. Only a build with debug assertions counts that.
+    pub item_visits: f64,
 }
 
 impl Cost {
@@ -36,6 +38,7 @@ impl Cost {
             messages: self.messages * factor,
             kb: self.kb * factor,
             allocated_kb: self.allocated_kb * factor,
+            item_visits: self.item_visits * factor,
         }
     }
 
@@ -45,6 +48,7 @@ impl Cost {
             messages: (self.messages - other.messages).round(),
             kb: (self.kb - other.kb).round(),
             allocated_kb: (self.allocated_kb - other.allocated_kb).round(),
+            item_visits: (self.item_visits - other.item_visits).round(),
         }
     }
 
@@ -132,6 +136,7 @@ impl AccountChanges {
             cost.messages += (after.messages - before.messages) as f64;
             cost.kb += (after.bytes - before.bytes) as f64 / 1e3;
             cost.allocated_kb += (after.allocated - before.allocated) as f64 / 1e3;
+            cost.item_visits += (after.item_visits - before.item_visits) as f64;
             count += 1;
         }
         (cost, count)

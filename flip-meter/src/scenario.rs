@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -34,6 +35,8 @@ const SEEDS: [&str; 3] = ["10.0.0.1", "10.0.0.2", "10.0.0.3"];
 const SHARDS_PER_SYSTEM: u32 = 10_000;
 /// An event is over when all is well, and nothing has moved for this long.
 const QUIET_PERIOD: Duration = Duration::from_secs(4);
+/// Long enough for each edit of the jobs to get a config of its own.
+const JOB_INTERVAL: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A cluster whose members all serve the same shards. It needs a runtime with a paused clock.
@@ -49,8 +52,10 @@ pub struct Scenario {
     started: usize,
     /// The numbers of the members that have left or were killed, the latest one last.
     gone: Vec<usize>,
-    /// The small system of `Step::Add`, as one member has declared it.
+    /// The system of `Step::Spread`, as one member has declared it.
     jobs: Option<System<String>>,
+    /// The numbers of its items.
+    job_numbers: Range<usize>,
     /// The number of steps so far, from which new names are made.
     events: u64,
     /// The number of `cut` steps so far.
@@ -102,6 +107,7 @@ impl Scenario {
             started: 0,
             gone: Vec::new(),
             jobs: None,
+            job_numbers: 0..0,
             events: 0,
             cuts: 0,
             profile: Profile::default(),
@@ -174,7 +180,8 @@ impl Scenario {
                 return self.stop_members(event, count);
             }
             Step::Cut(time) => self.cut_off(time).await?,
-            Step::Add => self.add_job().await?,
+            Step::Spread(count) => self.spread_jobs(count).await?,
+            Step::Add(count) | Step::Remove(count) => self.edit_jobs(event, count).await?,
             Step::Tag => self.newest()?.set_tag("step", self.events).await?,
             Step::Scrape => drop(self.newest()?.metrics().await?),
             _ => {}
@@ -197,14 +204,26 @@ impl Scenario {
         Ok(())
     }
 
-    async fn add_job(&mut self) -> anyhow::Result<()> {
-        let name = format!("job{}", self.events);
-        match &self.jobs {
-            Some(jobs) => jobs.add(name).await?,
-            None => {
-                let handler = |lease: Lease<String>| async move { lease.revoked().await };
-                self.jobs = Some(self.newest()?.spread("jobs", [name], handler).await?);
+    async fn spread_jobs(&mut self, count: usize) -> anyhow::Result<()> {
+        self.job_numbers = 0..count;
+        for member in self.members.values() {
+            let handler = |lease: Lease<String>| async move { lease.revoked().await };
+            self.jobs = Some(member.cluster.spread("jobs", (0..count).map(job_name), handler).await?);
+        }
+        Ok(())
+    }
+
+    /// Adds new jobs, or removes the oldest ones.
+    async fn edit_jobs(&mut self, event: Step, count: usize) -> anyhow::Result<()> {
+        let jobs = self.jobs.as_ref().context("there are no jobs; begin with `spread`")?;
+        for _ in 0..count {
+            if matches!(event, Step::Add(_)) {
+                jobs.add(job_name(self.job_numbers.end)).await?;
+                self.job_numbers.end += 1;
+            } else {
+                jobs.remove(&job_name(self.job_numbers.next().context("no job is left")?)).await?;
             }
+            sleep(JOB_INTERVAL).await;
         }
         Ok(())
     }
@@ -412,4 +431,8 @@ async fn join(
         systems.push(cluster.shards(&format!("s{first}"), count, handler).await?);
     }
     Ok(Some(Member { number, cluster, systems }))
+}
+
+fn job_name(number: usize) -> String {
+    format!("job{number}")
 }

@@ -17,7 +17,9 @@ pub enum Step {
     KillVoter(usize),
     Return(usize),
     Cut(Duration),
-    Add,
+    Spread(usize),
+    Add(usize),
+    Remove(usize),
     Tag,
     Scrape,
     Wait(Duration),
@@ -39,7 +41,8 @@ Events, each of which prints a line of JSON. Without a number, it is 1:
   kill-voter:N      The same for voters
   return:N          The last N members that have gone start again under their ids
   cut:SECONDS       A member, each time another one, is cut off for so long
-  add               A member adds an item to a small system. The first `add` declares it
+  spread:N          All members declare a second system, with N jobs
+  add:N, remove:N   A member adds or removes N jobs, two a second
   tag, scrape       A member sets a tag, or encodes its metrics
   wait:SECONDS      Nothing happens
   rest:SECONDS      The same, and its cost is subtracted from that of later events
@@ -68,7 +71,9 @@ impl FromStr for Step {
             "kill-voter" => Self::KillVoter(count(value)?),
             "return" => Self::Return(count(value)?),
             "cut" => Self::Cut(seconds(value)?),
-            "add" => Self::Add,
+            "spread" => Self::Spread(count(value)?),
+            "add" => Self::Add(count(value)?),
+            "remove" => Self::Remove(count(value)?),
             "tag" => Self::Tag,
             "scrape" => Self::Scrape,
             "wait" => Self::Wait(seconds(value)?),

@@ -110,7 +110,7 @@ impl Driver {
         env: Arc<dyn Environment>,
         mut sockets: Box<dyn Sockets>,
     ) -> Self {
-        sockets.configure(node.config());
+        sockets.configure_by_model(node.model());
         let (frame_sender, frames) = mpsc::channel(32);
         let (completion_sender, completions) = mpsc::unbounded_channel();
 
@@ -453,7 +453,7 @@ impl Driver {
 
     fn apply_effect(&mut self, app: &mut impl EffectHandler, effect: Effect) {
         match &effect {
-            Effect::Config(config) => self.sockets.configure(config),
+            Effect::Config(config) => self.sockets.configure_by_model(config),
             Effect::Hook(call) => self.extend_shutdown_for(call),
             Effect::Event(event) => {
                 if let Some(store) = &mut self.store {

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use flip_core::Time;
 use flip_core::config::Config;
+use flip_core::internal::Model;
 use tokio::net::TcpListener;
 
 use crate::clock::{self, SuspendDetector, alarm::Alarm};
@@ -59,6 +60,12 @@ pub trait Sockets: Send + Sync {
     fn wait(&mut self, deadline: Option<Time>) -> BoxFuture<'_, io::Result<()>>;
     /// Opens the sockets for the additional networks of a config.
     fn configure(&mut self, _config: &Config) {}
+
+    /// Like [`Self::configure`]. flip's own sockets implement this one, which needs no copy of the items.
+    #[doc(hidden)]
+    fn configure_by_model(&mut self, model: &Model) {
+        self.configure(&model.to_config());
+    }
     /// Returns how long the machine was suspended since the last call, if it was
     /// ([`SuspendDetector::noticed`]).
     fn suspended(&mut self) -> Option<Duration> {
@@ -173,6 +180,10 @@ impl Sockets for HostSockets {
 
     fn configure(&mut self, config: &Config) {
         self.extra_networks.configure(config);
+    }
+
+    fn configure_by_model(&mut self, model: &Model) {
+        self.extra_networks.configure(model);
     }
 
     fn suspended(&mut self) -> Option<Duration> {

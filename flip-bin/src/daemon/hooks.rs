@@ -172,7 +172,7 @@ impl Program for DaemonHooks {
             self.check_privileges(node);
         }
 
-        self.state.checks_paused = node.config().checks_pause;
+        self.state.checks_paused = node.model().checks_pause;
 
         self.update_watchers(node, now);
     }
@@ -272,7 +272,7 @@ impl DaemonHooks {
 
     /// Updates the hint about privileges that a new config needs, and logs it if it has changed.
     fn check_privileges(&mut self, node: &Node) {
-        let missing = self.privileges.missing_for(node.config());
+        let missing = self.privileges.missing_for(node.model());
         if missing != self.state.missing_privileges_hint
             && let Some(missing) = &missing
         {
@@ -285,7 +285,7 @@ impl DaemonHooks {
 /// Returns this server's new id, if it was renamed. A rename looks like this: the config no longer
 /// lists this server (`retired`), but lists another id at the same address.
 fn renamed_to(node: &Node) -> Option<&str> {
-    let config = node.config();
+    let config = node.model();
     let me = config.my();
     if !me.retired {
         return None;

@@ -239,7 +239,7 @@ impl Daemon {
 
         // The state from the previous run.
         let restored = server.restore(&Host::default(), startup, bundle.local.clone()).await?;
-        let config = Arc::clone(&restored.setup.config);
+        let config = Arc::new(restored.setup.config.to_config());
         let storage_problems = restored.store.as_ref().map(StateStore::problems).unwrap_or_default();
         if restored.setup.keys.as_ref().is_some_and(|keys| !keys.has(&config.key)) {
             warn_about_new_key(&config);

@@ -13,9 +13,9 @@
 
 use std::sync::Arc;
 
-use flip_core::config::Config;
 use flip_core::event::{Event, ItemState, Reason};
 use flip_core::id::{ItemId, ItemRef};
+use flip_core::internal::Model;
 use flip_core::internal::{NodeInput, is_shard_of};
 use flip_core::{HookAction, HookCall, Node, Time};
 use flip_runtime::driver::Driver;
@@ -46,7 +46,7 @@ pub(crate) struct Release {
 
 impl Agent {
     /// Starts or revokes a handler.
-    pub(super) fn run_hook(&mut self, node: &Node, config: &Config, call: &HookCall) -> HookProgress {
+    pub(super) fn run_hook(&mut self, node: &Node, config: &Model, call: &HookCall) -> HookProgress {
         let item = item_id(config, call.item);
         match call.action {
             HookAction::Alive => {
@@ -64,7 +64,7 @@ impl Agent {
         }
     }
 
-    fn start_handler(&mut self, node: &Node, config: &Config, at: ItemRef) -> Result<(), String> {
+    fn start_handler(&mut self, node: &Node, config: &Model, at: ItemRef) -> Result<(), String> {
         let system = &config.systems[at.system];
         let item = system.items[at.item].id;
         let name = &system.items[at.item].name;
@@ -91,7 +91,7 @@ impl Agent {
     }
 
     /// Revokes the lease of a handler. The `down` hook ends when the handler has.
-    fn revoke_handler(&mut self, config: &Config, call: &HookCall, item: ItemId) -> HookProgress {
+    fn revoke_handler(&mut self, config: &Model, call: &HookCall, item: ItemId) -> HookProgress {
         self.warm_ups.finish(item);
         // The handler gets its grace period unless the lease is over, or the runtime is blocked and
         // could not run the handler anyway.
@@ -189,7 +189,7 @@ impl Agent {
     fn report_failure(&mut self, driver: &mut Driver, item: ItemId, error: &HandlerError) {
         tracing::warn!("the handler of {} {error}", full_name(&driver.node, item));
         if let Some(at) = driver.node.item_ref(item) {
-            self.metrics.count_failure(&driver.node.config().systems[at.system].name);
+            self.metrics.count_failure(&driver.node.model().systems[at.system].name);
         }
 
         let why = format!("the handler {error}");
@@ -203,7 +203,7 @@ impl Agent {
     }
 
     /// Keeps track of the items that the node has given up because their handlers failed.
-    pub(super) fn note_failing(&mut self, config: &Config, event: &Event) {
+    pub(super) fn note_failing(&mut self, config: &Model, event: &Event) {
         let Event::Item { item: at, from, to, reason } = event else { return };
         let item = item_id(config, *at);
 
@@ -247,13 +247,13 @@ pub(super) const fn hook_done(hook: u64, result: Result<(), String>) -> NodeInpu
     NodeInput::HookDone { hook, result, delay: None }
 }
 
-pub(super) fn item_id(config: &Config, at: ItemRef) -> ItemId {
+pub(super) fn item_id(config: &Model, at: ItemRef) -> ItemId {
     config.systems[at.system].items[at.item].id
 }
 
 /// Returns the name of an item with that of its system.
 fn full_name(node: &Node, item: ItemId) -> String {
     let Some(at) = node.item_ref(item) else { return "a removed item".to_owned() };
-    let system = &node.config().systems[at.system];
+    let system = &node.model().systems[at.system];
     format!("{}/{}", system.name, system.items[at.item].name)
 }

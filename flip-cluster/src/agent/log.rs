@@ -2,15 +2,15 @@
 //! its commands, which a program does not have.
 
 use flip_core::Node;
-use flip_core::config::Config;
 use flip_core::event::{Event, ItemState};
+use flip_core::internal::Model;
 use flip_core::record::{EventLevel, Record};
 
 use super::Agent;
 use super::hooks::item_id;
 
 impl Agent {
-    pub(super) fn log_event(&mut self, node: &Node, config: &Config, event: &Event) {
+    pub(super) fn log_event(&mut self, node: &Node, config: &Model, event: &Event) {
         match event {
             // `report_failure` logs the failure of a handler, with its cause. A program has no
             // addresses to announce.
@@ -51,7 +51,7 @@ impl Agent {
 
     /// Logs the systems that begin or cease to wait for another version.
     pub(super) fn log_waiting_versions(&mut self, node: &Node) {
-        for (position, system) in node.config().systems.iter().enumerate() {
+        for (position, system) in node.model().systems.iter().enumerate() {
             let Some(declared) = self.systems.get_mut(&system.name) else { continue };
             let is_waiting = declared.handler.is_some() && node.waits_for_other_version(position);
             if is_waiting == declared.waits_for_other_version {

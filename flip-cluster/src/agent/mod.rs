@@ -37,9 +37,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use flip_core::config::Config;
 use flip_core::event::Event;
 use flip_core::id::ItemId;
+use flip_core::internal::Model;
 use flip_core::internal::{CommandFailure, Effect, HostState, NodeInput, StateWrite};
 use flip_core::{Command, Node, Time};
 use flip_runtime::driver::{CommandError, CommandReply, Driver};
@@ -71,7 +71,7 @@ use crate::test::Instrumentation;
 /// four come from `Agent::wait` itself.
 pub(crate) enum Request {
     /// Asks for the config. The answer comes at the end of the turn, after the snapshots.
-    Config(oneshot::Sender<Arc<Config>>),
+    Config(oneshot::Sender<Arc<Model>>),
     Command(Command, CommandReply),
     ForceQuorum {
         vouches_for_seeds: bool,
@@ -110,7 +110,7 @@ struct Agent {
     log: EventLogger,
     /// The config to which the node's next output refers. Outputs name servers and items by their
     /// positions in it, and the node itself may have a newer config by then.
-    config: Option<Arc<Config>>,
+    config: Option<Arc<Model>>,
     tags: BTreeMap<String, String>,
     systems: BTreeMap<String, DeclaredSystem>,
     /// The systems that this process cannot serve, as it has told the node.
@@ -133,7 +133,7 @@ struct Agent {
     member_watchers: Vec<mpsc::Sender<()>>,
     message_watchers: Vec<mpsc::Sender<Message>>,
     /// The senders of `Request::Config`, which wait for the end of this turn.
-    config_readers: Vec<oneshot::Sender<Arc<Config>>>,
+    config_readers: Vec<oneshot::Sender<Arc<Model>>>,
     /// True if the config or the declared systems have changed in this turn.
     systems_changed: bool,
     /// True if this member has no quorum, and is not just starting.
@@ -182,7 +182,7 @@ impl Agent {
     /// Prepares the node for its first turn.
     fn attach(&mut self, driver: &mut Driver) {
         self.env = Arc::clone(&driver.env);
-        self.config = Some(Arc::new(driver.node.config().clone()));
+        self.config = Some(Arc::clone(driver.node.model()));
         self.report_unserved_systems(driver);
 
         for (key, value) in std::mem::take(&mut self.tags) {

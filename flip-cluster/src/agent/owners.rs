@@ -1,23 +1,22 @@
 //! Works out the owner of each item, for readers that never wait for the node.
 //!
-//! Each member reports to all others which items are active on it. The `OwnerTable` keeps the last
-//! report of each, and recomputes the owner only for the items that enter or leave a report. So the
-//! cost of an update grows only with the changes. After each update, the agent publishes an
-//! immutable `OwnerSnapshot` for each system.
+//! Each member reports to all others which items are active on it. The `OwnerTable` looks up the owner
+//! only of the items that enter or leave a report, or the config. So the cost of an update grows only
+//! with the changes. After each update, the agent publishes an immutable `OwnerSnapshot` for each
+//! system.
 //!
 //! Servers and items are known by their *position* in the config, which a new config may change.
 
+mod column;
 mod snapshot;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use flip_core::config::Config;
+use flip_core::Node;
 use flip_core::id::ItemId;
-use flip_core::internal::item_owner;
-use flip_core::{Node, Time};
+use flip_core::internal::{ItemList, Model, item_owner};
 
-use self::snapshot::ItemNames;
+use self::snapshot::SystemOwners;
 pub(crate) use self::snapshot::{MembersByPosition, OwnerSnapshot};
 use crate::member::Member;
 
@@ -25,136 +24,136 @@ use crate::member::Member;
 #[derive(Default)]
 pub(super) struct OwnerTable {
     /// The config that the positions refer to.
-    config: Option<Arc<Config>>,
+    config: Option<Arc<Model>>,
     systems: Vec<SystemOwners>,
-    /// By the position of the server.
-    reports: Vec<ServerReport>,
+    /// By server, the generation whose report counts; none unless it is a member that is up.
+    reporters: Vec<Option<u64>>,
+    /// The node's `item_report_count`.
+    report_count: u64,
     has_quorum: bool,
 }
 
-struct SystemOwners {
-    names: Arc<ItemNames>,
-    /// For each item, the position of its owner.
-    owner_positions: Vec<Option<u32>>,
-}
-
-/// The items that a server has reported as active.
-#[derive(Default)]
-struct ServerReport {
-    /// The server's generation and the sequence number of its report. None unless the server is a
-    /// member that is up.
-    version: Option<(u64, u32)>,
-    /// Each item with the time at which it became active there, sorted.
-    items: Vec<(ItemId, Time)>,
-}
-
-impl ServerReport {
-    /// Returns the items that only one of two reports has, or that they have with different times.
-    fn differences(&self, other: &Self) -> Vec<ItemId> {
-        let (mut ours, mut theirs) = (&self.items[..], &other.items[..]);
-        let mut differences = Vec::new();
-        while let ([our, our_rest @ ..], [their, their_rest @ ..]) = (ours, theirs) {
-            if our != their {
-                differences.push(our.min(their).0);
-            }
-            ours = if our <= their { our_rest } else { ours };
-            theirs = if their <= our { their_rest } else { theirs };
-        }
-
-        differences.extend(ours.iter().chain(theirs).map(|(item, _)| *item));
-        differences
-    }
-}
-
 impl OwnerTable {
-    /// Brings the owners up to date with the node, which runs `config`. `members` has an entry for
-    /// each position, which is `None` unless that server is a member that is up.
-    pub(super) fn update(&mut self, node: &Node, config: &Arc<Config>, members: &[Option<Member>]) {
-        if self.config.as_ref().is_none_or(|known| !Arc::ptr_eq(known, config)) {
-            self.switch_config(node, config, members);
+    /// Brings the owners up to date with the node. `members` has an entry for each server, which is
+    /// `None` unless that is a member that is up.
+    pub(super) fn update(&mut self, node: &Node, members: &[Option<Member>]) {
+        let look_up = |item| item_owner(node, item, |server| members[server].is_some());
+        if self.config.as_ref().is_none_or(|known| !Arc::ptr_eq(known, node.model())) {
+            self.switch_config(node.model(), look_up);
         }
 
-        // Without a quorum nobody is declared dead, so the reports of others may be of any age, and
-        // do not count. So all owners are computed anew when the quorum comes or goes.
-        let has_quorum = node.has_quorum();
-        if has_quorum != self.has_quorum {
-            self.has_quorum = has_quorum;
-            self.forget_owners();
-        }
-        self.reports.resize_with(config.servers.len(), ServerReport::default);
+        let changed_reporters = self.update_reporters(node, members);
+        let known_count = std::mem::replace(&mut self.report_count, node.item_report_count());
+        // Without a quorum nobody is declared dead, so the reports of others may be of any age, and do
+        // not count. So all owners are looked up when the quorum comes or goes.
+        let had_quorum = std::mem::replace(&mut self.has_quorum, node.has_quorum());
+        let Some(reported) = node.items_reported_since(known_count).filter(|_| had_quorum == self.has_quorum)
+        else {
+            return self.systems.iter_mut().for_each(|system| system.look_up_where(|_| true, look_up));
+        };
 
-        let is_member = |server: usize| members[server].is_some();
-        for (server, report) in self.reports.iter_mut().enumerate() {
-            let version = if is_member(server) { node.facts_version(server) } else { None };
-            if version == report.version {
-                continue;
-            }
-
-            let items = if version.is_some() { node.active_item_ids(server).collect() } else { Vec::new() };
-            let previous = std::mem::replace(report, ServerReport { version, items });
-
-            // Only an item that has entered or left this report can have another owner.
-            for item in previous.differences(report) {
-                let Some(at) = node.item_ref(item) else { continue };
-                let owner = item_owner(node, item, is_member);
-                self.systems[at.system].owner_positions[at.item] = owner.map(|server| server as u32);
+        let gone: Vec<_> =
+            changed_reporters.iter().filter(|(_, counted)| *counted).map(|(it, _)| *it).collect();
+        if !gone.is_empty() {
+            for system in &mut self.systems {
+                system.look_up_where(|owner| owner.is_some_and(|owner| gone.contains(&owner)), look_up);
             }
         }
+
+        let of_new_reporters = changed_reporters.iter().flat_map(|(server, _)| node.active_item_ids(*server));
+        for item in reported.chain(of_new_reporters.map(|(item, _)| item)) {
+            if let Some(at) = node.item_ref(item) {
+                self.systems[at.system].owners.set(at.item, look_up(item));
+            }
+        }
+    }
+
+    /// Returns the servers whose report has begun or ceased to count, or is that of a new generation,
+    /// each with whether an earlier report has counted.
+    fn update_reporters(&mut self, node: &Node, members: &[Option<Member>]) -> Vec<(usize, bool)> {
+        let mut changed = Vec::new();
+        for (server, known) in self.reporters.iter_mut().enumerate() {
+            let version = members[server].as_ref().and_then(|_| node.facts_version(server));
+            let generation = version.map(|(generation, _)| generation);
+            if generation != *known {
+                changed.push((server, known.is_some()));
+                *known = generation;
+            }
+        }
+        changed
     }
 
     pub(super) fn snapshot(&self, system: usize, members: &MembersByPosition) -> OwnerSnapshot {
-        let SystemOwners { names, owner_positions } = &self.systems[system];
-        OwnerSnapshot {
-            names: Arc::clone(names),
-            owner_positions: owner_positions.clone(),
-            members: Arc::clone(members),
-        }
+        OwnerSnapshot { system: self.systems[system].clone(), members: Arc::clone(members) }
     }
 
-    /// Switches to a new config. Only the owners of systems with other items, and those that have
-    /// left the config, are looked up again.
-    fn switch_config(&mut self, node: &Node, config: &Arc<Config>, members: &[Option<Member>]) {
+    /// Switches to a new config. Only the owners of new items, and those that have left the config, are
+    /// looked up.
+    fn switch_config(&mut self, config: &Arc<Model>, look_up: impl Fn(ItemId) -> Option<usize> + Copy) {
         let previous = self.config.replace(Arc::clone(config));
-        let previous_servers = previous.iter().flat_map(|previous| &previous.servers);
-        let positions: BTreeMap<_, _> = config.servers.iter().map(|server| &server.id).zip(0..).collect();
-        let moved_to: Vec<Option<u32>> =
-            previous_servers.map(|server| positions.get(&server.id).copied()).collect();
+        let moved_to =
+            previous.map_or_else(Vec::new, |previous| previous.servers.positions_in(&config.servers));
+        let keeps_servers = moved_to.iter().enumerate().all(|(before, after)| *after == Some(before));
 
-        let reports = std::mem::take(&mut self.reports);
-        self.reports.resize_with(config.servers.len(), ServerReport::default);
-        for (report, position) in reports.into_iter().zip(&moved_to) {
+        let reporters = std::mem::replace(&mut self.reporters, vec![None; config.servers.len()]);
+        for (generation, position) in reporters.into_iter().zip(&moved_to) {
             if let Some(position) = position {
-                self.reports[*position as usize] = report;
+                self.reporters[*position] = generation;
             }
         }
 
-        let look_up =
-            |item| item_owner(node, item, |server| members[server].is_some()).map(|server| server as u32);
         let mut known = std::mem::take(&mut self.systems);
         for system in &config.systems {
-            let owners = match known.iter().position(|known| known.names.matches(system)) {
-                Some(position) => {
-                    let mut owners = known.swap_remove(position);
-                    for (owner, item) in owners.owner_positions.iter_mut().zip(&owners.names.ids) {
-                        *owner =
-                            owner.and_then(|server| moved_to[server as usize].or_else(|| look_up(*item)));
-                    }
-                    owners
-                }
-                None => SystemOwners {
-                    names: Arc::new(ItemNames::new(system)),
-                    owner_positions: system.items.iter().map(|item| look_up(item.id)).collect(),
-                },
-            };
+            let position = known.iter().position(|known| *known.name == system.name);
+            let mut owners =
+                position.map_or_else(|| SystemOwners::new(&system.name), |at| known.swap_remove(at));
+            if !keeps_servers {
+                owners.follow_servers(&moved_to, look_up);
+            }
+            owners.switch_items(&system.items, look_up);
             self.systems.push(owners);
         }
     }
+}
 
-    /// Clears the owners and the reports, so that `update` reads every report as new.
-    fn forget_owners(&mut self) {
-        self.reports.clear();
-        for system in &mut self.systems {
-            system.owner_positions = vec![None; system.names.ids.len()];
+impl SystemOwners {
+    /// Looks up the owners of the items whose present owner `is_outdated`.
+    fn look_up_where(
+        &mut self,
+        is_outdated: impl Fn(Option<usize>) -> bool,
+        look_up: impl Fn(ItemId) -> Option<usize>,
+    ) {
+        for item in 0..self.items.len() {
+            if is_outdated(self.owners.get(item)) {
+                self.owners.set(item, look_up(self.items[item].id));
+            }
         }
+    }
+
+    /// Gives each owner its new position. If it has none, the item may have another owner.
+    fn follow_servers(&mut self, moved_to: &[Option<usize>], look_up: impl Fn(ItemId) -> Option<usize>) {
+        for item in 0..self.items.len() {
+            if let Some(owner) = self.owners.get(item) {
+                self.owners.set(item, moved_to[owner].or_else(|| look_up(self.items[item].id)));
+            }
+        }
+    }
+
+    fn switch_items(&mut self, items: &ItemList, look_up: impl Fn(ItemId) -> Option<usize>) {
+        let changes = self.items.changes_to(items);
+        if changes.keeps_positions() {
+            for item in changes.added() {
+                self.owners.set(*item, look_up(items[*item].id));
+            }
+        } else {
+            let mut owners = (0..self.items.len()).map(|item| self.owners.get(item)).collect();
+            changes.apply_to(&mut owners, |item| look_up(items[item].id));
+            self.owners = owners.into_iter().collect();
+            self.numbered_len = 0;
+        }
+
+        let is_numbered = |at: &usize| items[*at].name == at.to_string();
+        self.numbered_len += (self.numbered_len..items.len()).take_while(is_numbered).count();
+        self.items = items.clone();
     }
 }

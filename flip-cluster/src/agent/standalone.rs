@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use flip_core::Time;
 use flip_core::config::DEFAULT_PORT;
+use flip_core::internal::Model;
 use flip_runtime::clock;
 use flip_runtime::environment::{BoxFuture, Endpoint, FilterWatch, Host, Sockets};
 use flip_runtime::net::stream::StreamEvent;
@@ -24,6 +25,8 @@ pub(super) fn endpoint() -> Endpoint {
 struct NoSockets;
 
 impl Sockets for NoSockets {
+    fn configure_by_model(&mut self, _: &Model) {}
+
     fn serve(&self, _: FilterWatch, _: mpsc::Sender<StreamEvent>) -> BoxFuture<'static, ()> {
         Box::pin(pending())
     }

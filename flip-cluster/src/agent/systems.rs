@@ -10,7 +10,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use flip_core::config::System;
+use flip_core::internal::ModelSystem;
 use flip_core::internal::shard_count;
 use tokio::sync::{mpsc, watch};
 
@@ -103,7 +103,7 @@ impl DeclaredSystem {
     /// Returns a message if this process has declared another number of shards than the cluster's
     /// `system` has. It then serves none, because it would map keys to other shards than the rest
     /// of the cluster.
-    pub(super) fn shard_count_conflict(&self, system: &System) -> Option<String> {
+    pub(super) fn shard_count_conflict(&self, system: &ModelSystem) -> Option<String> {
         let own = self.shard_count?;
         let theirs = shard_count(system);
         if own == theirs {

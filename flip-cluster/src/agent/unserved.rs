@@ -6,7 +6,7 @@
 //! - It has declared the system with another number of shards than the cluster has.
 //! - The program's runtime is blocked, so that no handler can run.
 
-use flip_core::config::System;
+use flip_core::internal::ModelSystem;
 use flip_core::internal::{NodeInput, SystemFault};
 use flip_runtime::driver::Driver;
 
@@ -33,7 +33,7 @@ impl Agent {
     }
 
     /// Returns why this process cannot serve a system; none if it can.
-    fn fault_of(&self, system: &System) -> Option<SystemFault> {
+    fn fault_of(&self, system: &ModelSystem) -> Option<SystemFault> {
         let Some(declared) = self.systems.get(&system.name).filter(|declared| declared.handler.is_some())
         else {
             let problem = "this process has no handler for the system".to_owned();
@@ -47,7 +47,7 @@ impl Agent {
     }
 
     /// Records that a system is not served. The first time, it logs a conflict with the cluster.
-    fn note_unserved(&mut self, system: &System) {
+    fn note_unserved(&mut self, system: &ModelSystem) {
         let is_new = self.unserved.insert(system.name.clone());
         if is_new
             && let Some(declared) = self.systems.get(&system.name)

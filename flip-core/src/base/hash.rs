@@ -29,6 +29,14 @@ pub(crate) fn finalize_u64(hasher: &blake3::Hasher) -> u64 {
     u64::from_be_bytes(std::array::from_fn(|at| hash.as_bytes()[at]))
 }
 
+/// Scrambles a number, as the generator SplitMix64 does with its state (Steele, Lea and Flood 2014).
+/// Different numbers give different results.
+pub(crate) const fn mix_u64(state: u64) -> u64 {
+    let state = (state ^ state >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    let state = (state ^ state >> 27).wrapping_mul(0x94D0_49BB_1331_11EB);
+    state ^ state >> 31
+}
+
 /// Returns a sort key that puts names in a pseudo-random order, the same on all servers. It is used
 /// to choose voters: servers with neighbouring names often share a machine, so the first few in
 /// alphabetical order might fail together.

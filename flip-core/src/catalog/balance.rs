@@ -15,13 +15,15 @@
 //!
 //! A home grants no right to hold an item, so a wrong round costs moves, but never safety.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::entry::{CatalogKey, HomeKey};
 use super::homes::{SystemChange, rehome};
 use super::store::Catalog;
 use crate::base::id::ItemRef;
 use crate::base::limits;
-use crate::config::{Config, Failback, System, SystemKind};
-use crate::placement;
+use crate::config::{Failback, ItemProperty, Model, ModelSystem, SystemKind};
+use crate::placement::{self, Homes};
 
 /// The limit of moves in one round is `max(items / ROUNDS_FOR_ALL_ITEMS, MIN_ROUND_SIZE)`. If
 /// handlers have to warm up, the minimum does not apply, because each move leaves an item unserved
@@ -35,6 +37,8 @@ pub(crate) trait BalanceSource {
     fn is_available(&self, server: usize) -> bool;
     /// Returns the server to which placement assigns an item.
     fn assignee(&self, at: ItemRef) -> Option<usize>;
+    /// Returns the items of a system that may be assigned to another server than their home.
+    fn away_items(&self, system: usize) -> impl Iterator<Item = usize>;
     /// Returns the home that an item had until that server became unavailable.
     fn former_home(&self, at: ItemRef) -> Option<usize>;
     /// Returns whether no server has had an item yet, so that another home moves nothing.
@@ -46,22 +50,22 @@ pub(crate) trait BalanceSource {
 
 /// Returns whether the new members of a system get their items by rounds. In other systems, the
 /// edit that adds a member also gives it items (see `homes`).
-pub(crate) fn is_balanced_in_rounds(system: &System) -> bool {
+pub(crate) fn is_balanced_in_rounds(system: &ModelSystem) -> bool {
     system.kind == SystemKind::Shard && system.is_embedded()
 }
 
 /// Returns whether a system has many items, and no round has stored their homes yet. Until then the
 /// homes are assigned round robin, so each member that joins shifts nearly all of them.
-pub(crate) fn awaits_first_round(system: &System) -> bool {
+pub(crate) fn awaits_first_round(system: &ModelSystem) -> bool {
     is_balanced_in_rounds(system)
         && system.items.len() > limits::MAX_SMALL_CONFIG_ITEMS
-        && system.items.iter().all(|item| item.home.is_none())
+        && !system.items.has_any(ItemProperty::Homed)
 }
 
 /// Returns the homes that the next round stores, with the ids of their servers; none if all is
 /// even.
 pub(crate) fn next_round(
-    config: &Config,
+    config: &Model,
     catalog: &Catalog,
     source: &impl BalanceSource,
 ) -> Vec<(CatalogKey, String)> {
@@ -69,41 +73,44 @@ pub(crate) fn next_round(
         return Vec::new();
     }
 
-    // By server, the number of its items in all systems.
-    let mut total_loads = vec![0; config.servers.len()];
-    for server in config.item_refs().filter_map(|at| source.assignee(at)) {
-        total_loads[server] += 1;
-    }
-
+    let mut total_loads = None;
     let mut to_store = Vec::new();
     for mut round in rounds(config, catalog, source) {
-        let spec = &config.systems[round.system];
         if round.needs_evening_out() {
             round.even_out();
         }
-        round.spread_never_held(&mut total_loads);
-
-        // All homes are stored, so that none shifts when a member joins.
-        for (item, home) in spec.items.iter().zip(round.homes) {
-            if item.prefer.is_none() && item.home != Some(home) && item.may_be_on(home) {
-                let key = HomeKey::Home { system: &spec.name, item: &item.name }.encode();
-                to_store.push((key, config.servers[home].id.clone()));
-            }
+        if round.has_few_items() {
+            round.spread_never_held(total_loads.get_or_insert_with(|| assigned_loads(config, source)));
         }
+        to_store.extend(round.homes_to_store());
     }
     to_store
 }
 
+/// Returns for each server the number of items of all systems that are assigned to it.
+fn assigned_loads(config: &Model, source: &impl BalanceSource) -> Vec<usize> {
+    let mut loads = vec![0; config.servers.len()];
+    for system in 0..config.systems.len() {
+        let homes = Homes::new(config, system);
+        homes.add_loads_to(&mut loads);
+        for item in source.away_items(system) {
+            homes.of(item).into_iter().for_each(|home| loads[home] -= 1);
+            source.assignee(ItemRef { system, item }).into_iter().for_each(|server| loads[server] += 1);
+        }
+    }
+    loads
+}
+
 /// Returns false if [`next_round`] would be empty. While items move, this takes a fraction of the
 /// time.
-pub(crate) fn may_need_round(config: &Config, catalog: &Catalog, source: &impl BalanceSource) -> bool {
+pub(crate) fn may_need_round(config: &Model, catalog: &Catalog, source: &impl BalanceSource) -> bool {
     rounds(config, catalog, source).any(|round| round.needs_evening_out())
         || !next_round(config, catalog, source).is_empty()
 }
 
 /// Returns the round of each system that has a member to give items to.
 fn rounds<'a, S: BalanceSource>(
-    config: &'a Config,
+    config: &'a Model,
     catalog: &'a Catalog,
     source: &'a S,
 ) -> impl Iterator<Item = Round<'a, S>> {
@@ -111,21 +118,23 @@ fn rounds<'a, S: BalanceSource>(
     systems.filter_map(move |system| {
         let mut members = placement::members(config, system);
         members.retain(|server| source.is_available(*server));
-        let homes = placement::homes(config, system);
-        (!members.is_empty()).then_some(Round { config, catalog, source, system, members, homes })
+        let (homes, new_homes) = (Homes::new(config, system), BTreeMap::new());
+        (!members.is_empty()).then_some(Round { config, catalog, source, system, members, homes, new_homes })
     })
 }
 
 /// The round of one system.
 struct Round<'a, S> {
-    config: &'a Config,
+    config: &'a Model,
     catalog: &'a Catalog,
     source: &'a S,
     system: usize,
     /// The members of the system that are available.
     members: Vec<usize>,
-    /// The home of each item.
-    homes: Vec<usize>,
+    /// The homes before the round.
+    homes: Homes,
+    /// The homes that the round has changed, by item.
+    new_homes: BTreeMap<usize, usize>,
 }
 
 impl<S: BalanceSource> Round<'_, S> {
@@ -133,13 +142,39 @@ impl<S: BalanceSource> Round<'_, S> {
         ItemRef { system: self.system, item }
     }
 
-    /// Returns the number of homes, by server.
-    fn loads(&self) -> Vec<usize> {
-        let mut loads = vec![0; self.config.servers.len()];
-        for home in &self.homes {
-            loads[*home] += 1;
+    fn item_count(&self) -> usize {
+        self.config.systems[self.system].items.named_len()
+    }
+
+    /// Returns an item's home, as far as the round has come.
+    fn home(&self, item: usize) -> usize {
+        let home = self.new_homes.get(&item).copied().or_else(|| self.homes.of(item));
+        home.expect("each named item of a sharded system with members has a home")
+    }
+
+    /// Returns the homes that differ from the stored ones. All homes are stored, so that none shifts
+    /// when a member joins.
+    fn homes_to_store(&self) -> Vec<(CatalogKey, String)> {
+        let spec = &self.config.systems[self.system];
+        let mut items: BTreeSet<_> = match self.homes.unstored_items() {
+            Some(unstored) => unstored.collect(),
+            None => (0..self.item_count()).collect(),
+        };
+        items.extend(self.new_homes.keys());
+
+        let mut to_store = Vec::new();
+        for (item, home) in items.into_iter().map(|item| (&spec.items[item], self.home(item))) {
+            if item.prefer.is_none() && item.home != Some(home) && item.may_be_on(home) {
+                let key = HomeKey::Home { system: &spec.name, item: &item.name }.encode();
+                to_store.push((key, self.config.servers[home].id.clone()));
+            }
         }
-        loads
+        to_store
+    }
+
+    /// Returns whether the system has too few items for all members, as a singleton has.
+    fn has_few_items(&self) -> bool {
+        self.item_count() < self.members.len()
     }
 
     fn needs_evening_out(&self) -> bool {
@@ -147,7 +182,7 @@ impl<S: BalanceSource> Round<'_, S> {
     }
 
     fn is_uneven(&self) -> bool {
-        let loads = self.loads();
+        let loads = self.homes.loads();
         let member_loads = self.members.iter().map(|member| loads[*member]);
         let (Some(fewest), Some(most)) = (member_loads.clone().min(), member_loads.max()) else {
             return false;
@@ -158,9 +193,9 @@ impl<S: BalanceSource> Round<'_, S> {
     /// Returns whether a movable item is assigned to another server than its home. Until that
     /// server becomes the item's home, placement may move the item again at the next failure.
     fn has_items_away_from_home(&self) -> bool {
-        (0..self.homes.len()).any(|item| {
+        self.source.away_items(self.system).any(|item| {
             let assignee = self.source.assignee(self.item_ref(item));
-            assignee.is_some_and(|server| server != self.homes[item]) && self.may_move(item)
+            assignee.is_some_and(|server| server != self.home(item)) && self.may_move(item)
         })
     }
 
@@ -177,17 +212,17 @@ impl<S: BalanceSource> Round<'_, S> {
             return false;
         }
 
-        let home = &self.config.servers[self.homes[item]].id;
+        let home = &self.config.servers[self.home(item)].id;
         // A home that an operator has chosen with `flip move` stays too.
         !self.catalog.is_chosen_home(&system.name, &spec.name, home)
     }
 
     /// Gives the items the homes that even out the loads, as far as one round may move them.
     fn even_out(&mut self) {
-        let count = self.homes.len();
+        let count = self.item_count();
         let assignees: Vec<_> = (0..count).map(|item| self.source.assignee(self.item_ref(item))).collect();
         let fixed: Vec<_> = (0..count)
-            .map(|item| (!self.may_move(item)).then(|| assignees[item].unwrap_or(self.homes[item])))
+            .map(|item| (!self.may_move(item)).then(|| assignees[item].unwrap_or(self.home(item))))
             .collect();
 
         // A member that returns gets its former items back, because it may still have data of them.
@@ -218,7 +253,7 @@ impl<S: BalanceSource> Round<'_, S> {
             // Only the move of an item that some server has held counts against the limit. Once the
             // limit is reached, such an item gets its present server as its home.
             let was_held = !self.source.was_never_held(self.item_ref(item));
-            self.homes[item] = match assignees[item].filter(|assignee| was_held && *assignee != target) {
+            let home = match assignees[item].filter(|assignee| was_held && *assignee != target) {
                 Some(assignee) if moves_left == 0 => assignee,
                 Some(_) => {
                     moves_left -= 1;
@@ -226,20 +261,22 @@ impl<S: BalanceSource> Round<'_, S> {
                 }
                 None => target,
             };
+            if home != self.home(item) {
+                self.new_homes.insert(item, home);
+            }
         }
     }
 
-    /// In a system that has too few items for all members, such as a singleton, gives those that
-    /// nobody has served yet to the members with the fewest items of all systems.
+    /// Gives the items that nobody has served yet to the members with the fewest items of all systems.
     fn spread_never_held(&mut self, total_loads: &mut [usize]) {
-        if self.homes.len() >= self.members.len() {
-            return;
+        let mut loads = vec![0; self.config.servers.len()];
+        for item in 0..self.item_count() {
+            loads[self.home(item)] += 1;
         }
 
-        let mut loads = self.loads();
-        for item in 0..self.homes.len() {
+        for item in 0..self.item_count() {
             let at = self.item_ref(item);
-            let home = self.homes[item];
+            let home = self.home(item);
             let waits_at_home = self.source.was_never_held(at) && self.source.assignee(at) == Some(home);
             if !waits_at_home || !self.may_move(item) {
                 continue;
@@ -252,7 +289,7 @@ impl<S: BalanceSource> Round<'_, S> {
                     counts[home] -= 1;
                     counts[target] += 1;
                 }
-                self.homes[item] = target;
+                self.new_homes.insert(item, target);
             }
         }
     }
@@ -261,15 +298,14 @@ impl<S: BalanceSource> Round<'_, S> {
 /// Returns new homes for the items whose home is about to be removed from the cluster. The present
 /// holder becomes the home, so that the removal does not move the item a second time.
 pub(crate) fn homes_after_removal(
-    config: &Config,
+    config: &Model,
     is_removed: impl Fn(usize) -> bool,
     holder: impl Fn(ItemRef) -> Option<usize>,
 ) -> Vec<(CatalogKey, String)> {
     let mut to_store = Vec::new();
     for (system, spec) in config.systems.iter().enumerate() {
-        for (item, home) in placement::homes(config, system).into_iter().enumerate() {
-            if is_removed(home)
-                && spec.items[item].prefer.is_none()
+        for item in Homes::new(config, system).items_of(&is_removed) {
+            if spec.items[item].prefer.is_none()
                 && let Some(holder) = holder(ItemRef { system, item })
                 && config.takes_part(holder, system)
             {
@@ -288,7 +324,7 @@ pub(crate) mod tests {
     use serde_json::{Map, json};
 
     use super::*;
-    use crate::catalog::{CatalogRecord, ComposedConfig, LocalSettings, open};
+    use crate::catalog::{CatalogRecord, ComposedModel, LocalSettings, open};
     use crate::config::{self, ConfigOverrides, ConfigSource, EMBEDDED, RUN_HANDLERS};
 
     /// Returns the catalog of the members `m1` to `mN`. A system has a name, a number of items and
@@ -327,7 +363,7 @@ pub(crate) mod tests {
     struct Cluster {
         catalog: Catalog,
         local: LocalSettings,
-        config: Arc<Config>,
+        config: Arc<Model>,
         unavailable: Vec<usize>,
         is_served: bool,
     }
@@ -342,8 +378,12 @@ pub(crate) mod tests {
         }
 
         fn assignee(&self, at: ItemRef) -> Option<usize> {
-            let home = placement::homes(&self.config, at.system)[at.item];
+            let home = Homes::new(&self.config, at.system).of(at.item)?;
             Some(if self.is_available(home) { home } else { 0 })
+        }
+
+        fn away_items(&self, system: usize) -> impl Iterator<Item = usize> {
+            Homes::new(&self.config, system).items_of(|home| !self.is_available(home)).into_iter()
         }
 
         fn former_home(&self, _: ItemRef) -> Option<usize> {
@@ -358,7 +398,7 @@ pub(crate) mod tests {
     impl Cluster {
         fn new(members: usize, systems: &[(&str, usize, &str)]) -> Self {
             let (catalog, local) = library_catalog(members, systems);
-            let config = ComposedConfig::new(&catalog, &local).expect("a config").config().clone();
+            let config = ComposedModel::new(&catalog, &local).expect("a config").config().clone();
             Self { catalog, local, config, unavailable: Vec::new(), is_served: false }
         }
 
@@ -391,7 +431,7 @@ pub(crate) mod tests {
                     self.catalog.merge(key, record);
                 }
                 self.config =
-                    ComposedConfig::new(&self.catalog, &self.local).expect("a config").config().clone();
+                    ComposedModel::new(&self.catalog, &self.local).expect("a config").config().clone();
                 moves.push(before.iter().zip(self.places()).filter(|(old, new)| *old != new).count());
             }
         }
@@ -424,7 +464,7 @@ pub(crate) mod tests {
 
         cluster.unavailable = vec![1];
         assert_eq!(cluster.settle(), [0]);
-        assert_eq!(placement::homes(&cluster.config, 0), [0; 8]);
+        assert_eq!(Homes::new(&cluster.config, 0).to_vec(), [0; 8]);
     }
 
     #[test]

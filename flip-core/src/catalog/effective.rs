@@ -25,15 +25,29 @@ pub(super) struct EffectiveEntries {
     pub freeze: Option<Arc<str>>,
 }
 
+impl EffectiveEntries {
+    /// Returns a copy that has no servers.
+    pub(super) fn without_servers(&self) -> Self {
+        let Self { cluster, servers: _, systems, homes, stays, freeze } = self;
+        Self {
+            cluster: cluster.clone(),
+            servers: Vec::new(),
+            systems: systems.clone(),
+            homes: homes.clone(),
+            stays: stays.clone(),
+            freeze: freeze.clone(),
+        }
+    }
+}
+
 /// A system in effect.
 #[derive(Clone, Debug)]
 pub(super) struct EffectiveSystem {
     pub name: String,
     pub value: Arc<str>,
     pub items: Vec<(String, Arc<str>)>,
-    /// The creation stamps of the items that edits have added. These items are the last ones in
-    /// `items`, and have the same order.
-    pub created_stamps: Vec<LamportStamp>,
+    /// The number of items that edits have added. They are the last ones, the oldest first.
+    pub added_count: usize,
 }
 
 impl Catalog {
@@ -48,7 +62,7 @@ impl Catalog {
             let name = system.name.clone();
             let Some(value) = self.value(&CatalogKey::System(name.clone())) else { continue };
             let items = if self.is_empty() { system.items.clone() } else { self.edited_items(system) };
-            effective.systems.push(EffectiveSystem { name, value, items, created_stamps: Vec::new() });
+            effective.systems.push(EffectiveSystem { name, value, items, added_count: 0 });
         }
         self.append_added_entries(&mut effective);
         effective
@@ -121,21 +135,21 @@ impl Catalog {
                     name: name.clone(),
                     value: Arc::clone(value),
                     items: Vec::new(),
-                    created_stamps: Vec::new(),
+                    added_count: 0,
                 });
             }
         }
 
         let positions: BTreeMap<String, usize> =
             effective.systems.iter().enumerate().map(|(at, system)| (system.name.clone(), at)).collect();
-        for (born, key, value) in added {
+        for (_, key, value) in added {
             // An item is left out if its system was removed meanwhile.
             if let CatalogKey::Item(system, item) = key
                 && let Some(at) = positions.get(system)
             {
                 let system = &mut effective.systems[*at];
                 system.items.push((item.clone(), Arc::clone(value)));
-                system.created_stamps.push(born);
+                system.added_count += 1;
             }
         }
     }

@@ -71,6 +71,7 @@ pub(crate) use compare::{PER_HOST_INTERFACE_HINT, describe_changes_by_server};
 pub(crate) use compose::EntryWarning;
 pub use compose::{InvalidCatalog, config, script_names};
 pub use composed::ComposedConfig;
+pub(crate) use composed::ComposedModel;
 pub use edit::Edit;
 pub(crate) use entry::HomeKey;
 pub use entry::{COUNT_MAX, CatalogEntry, CatalogKey, CatalogRecord, LamportStamp};

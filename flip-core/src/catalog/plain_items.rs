@@ -65,7 +65,7 @@ fn shortened(entries: &EffectiveEntries, is_shortened: &[bool]) -> EffectiveEntr
             name: system.name.clone(),
             value: system.value.clone(),
             items: items.to_vec(),
-            created_stamps: Vec::new(),
+            added_count: 0,
         });
     }
 

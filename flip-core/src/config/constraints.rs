@@ -43,15 +43,14 @@ impl Item {
     /// Returns whether the config lets a server of the item's system hold it.
     #[must_use]
     pub fn may_be_on(&self, server: usize) -> bool {
-        let servers = self.placing.as_ref().and_then(|placing| placing.servers.as_ref());
-        servers.is_none_or(|servers| servers.binary_search(&server).is_ok())
+        allows(self.placing.as_deref(), server)
     }
+}
 
-    /// Returns a copy of `servers`, a flag for each server, in which only those servers stay true
-    /// that the config allows for the item.
-    pub(crate) fn restrict_to_allowed_servers(&self, servers: &[bool]) -> Vec<bool> {
-        servers.iter().enumerate().map(|(server, is_in)| *is_in && self.may_be_on(server)).collect()
-    }
+/// Returns whether the constraints of an item, if it has any, allow a server.
+pub(super) fn allows(placing: Option<&PlacementConstraints>, server: usize) -> bool {
+    let servers = placing.and_then(|placing| placing.servers.as_ref());
+    servers.is_none_or(|servers| servers.binary_search(&server).is_ok())
 }
 
 settings! {

@@ -16,15 +16,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::{ItemRef, ShortId};
-use crate::config::{Config, System, item_positions};
+use crate::config::{Config, ItemChanges, ItemList, Model};
 
 /// The new position for each old one; none if the new config does not have it.
 #[derive(Debug)]
 pub struct IndexMap {
     servers: Vec<Option<usize>>,
     systems: Vec<Option<usize>>,
-    items: Vec<Vec<Option<ItemRef>>>,
+    /// For each new system, its old position and the changes of its items.
+    origins: Vec<(Option<usize>, ItemChanges)>,
+    /// The old positions of the items that the new config does not have.
+    removed_items: Vec<ItemRef>,
     keeps_items: bool,
+    keeps_servers: bool,
     /// The new short id for each old one that changes.
     new_short_ids: BTreeMap<ShortId, ShortId>,
     /// The short ids of dropped servers that belong to other servers in the new config.
@@ -43,17 +47,34 @@ impl IndexMap {
     /// by their names.
     #[must_use]
     pub fn new(old: &Config, new: &Config) -> Self {
-        let mut systems = Vec::with_capacity(old.systems.len());
-        let mut items = Vec::with_capacity(old.systems.len());
-        for before in &old.systems {
-            let system = new.systems.iter().position(|after| after.name == before.name);
-            systems.push(system);
-            items.push(map_items(before, new, system));
-        }
-        let keeps_items = old.systems.len() == new.systems.len()
-            && old.systems.iter().zip(&new.systems).all(|(before, after)| has_same_items(before, after));
+        Self::between(&old.into(), &new.into())
+    }
 
-        let servers: Vec<_> = old.servers.iter().map(|before| new.servers.with_id(&before.id)).collect();
+    /// Like [`Self::new`], for models.
+    pub(crate) fn between(old: &Model, new: &Model) -> Self {
+        let position_in = |config: &Model, name: &str| config.systems.iter().position(|it| it.name == name);
+        let systems: Vec<_> = old.systems.iter().map(|before| position_in(new, &before.name)).collect();
+
+        let mut origins = Vec::with_capacity(new.systems.len());
+        for after in &new.systems {
+            let origin = position_in(old, &after.name);
+            let before = origin.map_or_else(ItemList::default, |origin| old.systems[origin].items.clone());
+            origins.push((origin, before.changes_to(&after.items)));
+        }
+
+        let mut removed_items = Vec::new();
+        let mut keeps_items = true;
+        for (system, after) in systems.iter().enumerate() {
+            let to_ref = |item| ItemRef { system, item };
+            match after.map(|after| &origins[after].1) {
+                Some(changes) => removed_items.extend(changes.removed().map(to_ref)),
+                None => removed_items.extend((0..old.systems[system].items.len()).map(to_ref)),
+            }
+            keeps_items &= *after == Some(system) && origins[system].1.keeps_positions();
+        }
+
+        let servers = old.servers.positions_in(&new.servers);
+        let keeps_servers = servers.iter().enumerate().all(|(before, after)| *after == Some(before));
         let mut new_short_ids = BTreeMap::new();
         let mut reused_short_ids = BTreeSet::new();
         let mut displaced = Vec::new();
@@ -79,8 +100,10 @@ impl IndexMap {
             reused_short_ids,
             displaced,
             systems,
-            items,
+            origins,
+            removed_items,
             keeps_items,
+            keeps_servers,
             server_count: new.servers.len(),
             named_server_count: new.named_servers(),
         }
@@ -101,12 +124,40 @@ impl IndexMap {
     /// Returns the new position of an item.
     #[must_use]
     pub fn item(&self, before: ItemRef) -> Option<ItemRef> {
-        self.items.get(before.system)?.get(before.item).copied().flatten()
+        let system = self.system(before.system)?;
+        Some(ItemRef { system, item: self.origins[system].1.new_position(before.item)? })
+    }
+
+    /// Returns for each new system its old position, and the changes of its items.
+    pub(crate) fn origins(&self) -> impl Iterator<Item = (Option<usize>, &ItemChanges)> {
+        self.origins.iter().map(|(origin, changes)| (*origin, changes))
+    }
+
+    /// Returns the old positions of the items that the new config does not have.
+    pub(crate) fn removed_items(&self) -> &[ItemRef] {
+        &self.removed_items
+    }
+
+    /// Returns the old and the new position of each item that has other settings or another home.
+    pub(crate) fn modified_items(&self) -> impl Iterator<Item = (ItemRef, ItemRef)> {
+        let kept = self.origins().enumerate().filter_map(|(after, (origin, it))| Some((origin?, after, it)));
+        kept.flat_map(|(origin, system, changes)| {
+            let positions = changes.modified().iter();
+            positions.map(move |&(before, item)| {
+                (ItemRef { system: origin, item: before }, ItemRef { system, item })
+            })
+        })
+    }
+
+    /// Returns the new positions of the items that were added or modified.
+    pub(crate) fn touched_items(&self) -> impl Iterator<Item = ItemRef> {
+        let systems = self.origins().enumerate();
+        systems.flat_map(|(system, (_, changes))| changes.touched().map(move |item| ItemRef { system, item }))
     }
 
     /// Returns whether each old server has the same position. New ones may follow them.
-    pub(crate) fn keeps_servers(&self) -> bool {
-        self.servers.iter().enumerate().all(|(before, after)| *after == Some(before))
+    pub(crate) const fn keeps_servers(&self) -> bool {
+        self.keeps_servers
     }
 
     /// Returns whether a short id of the old config does not stand for the same server in the new
@@ -134,7 +185,7 @@ impl IndexMap {
         Some(self.new_short_ids.get(&before).copied().unwrap_or(before))
     }
 
-    /// Returns whether both configs have the same items, at the same positions.
+    /// Returns whether each old system and item has the same position. New ones may follow them.
     pub(crate) const fn keeps_items(&self) -> bool {
         self.keeps_items
     }
@@ -153,7 +204,10 @@ impl IndexMap {
 
     /// Reindexes a map whose keys are servers.
     pub fn by_server<V>(&self, table: &mut BTreeMap<usize, V>) {
-        rekey(table, |server| self.server(server));
+        let is_in_range = table.last_key_value().is_none_or(|(last, _)| *last < self.servers.len());
+        if !self.keeps_servers || !is_in_range {
+            rekey(table, |server| self.server(server));
+        }
     }
 
     /// Reindexes a set of servers.
@@ -163,28 +217,40 @@ impl IndexMap {
 
     /// Reindexes a map whose keys are items.
     pub fn by_item<V>(&self, table: &mut BTreeMap<ItemRef, V>) {
-        rekey(table, |item| self.item(item));
+        if !self.keeps_items {
+            rekey(table, |item| self.item(item));
+        }
+    }
+
+    /// Reindexes a set of items.
+    pub(crate) fn set_of_items(&self, set: &mut BTreeSet<ItemRef>) {
+        if !self.keeps_items {
+            *set = set.iter().filter_map(|item| self.item(*item)).collect();
+        }
+    }
+
+    /// Reindexes a table with a row for each system, and in it an entry for each item. A new item
+    /// gets a fresh entry.
+    pub(crate) fn rows_of_items<V>(&self, rows: &mut Vec<Vec<V>>, mut fresh: impl FnMut(ItemRef) -> V) {
+        let mut old_rows = std::mem::take(rows);
+        for (system, (origin, changes)) in self.origins().enumerate() {
+            let mut row = origin.map_or_else(Vec::new, |origin| std::mem::take(&mut old_rows[origin]));
+            changes.apply_to(&mut row, |item| fresh(ItemRef { system, item }));
+            rows.push(row);
+        }
     }
 
     /// Reindexes a vector with one entry for each server. New servers get a fresh entry.
     pub fn row_of_servers<V>(&self, vector: &mut Vec<V>, fresh: impl FnMut() -> V) {
+        if self.keeps_servers {
+            vector.truncate(self.servers.len());
+            return vector.resize_with(self.servers(), fresh);
+        }
+
         let servers = std::mem::take(vector).into_iter().zip(&self.servers);
         let kept = servers.filter_map(|(entry, at)| Some(((*at)?, entry)));
         *vector = vec_from_positions(self.servers(), kept, fresh);
     }
-}
-
-/// Returns the new position of each item of a system. `system` is that system's new position.
-fn map_items(before: &System, new: &Config, system: Option<usize>) -> Vec<Option<ItemRef>> {
-    let Some(system) = system else { return vec![None; before.items.len()] };
-
-    // The id of an item contains its system, so only that system is searched.
-    let positions = item_positions(&before.items, &new.systems[system].items);
-    positions.into_iter().map(|item| Some(ItemRef { system, item: item? })).collect()
-}
-
-fn has_same_items(old: &System, new: &System) -> bool {
-    old.name == new.name && old.items.iter().map(|item| item.id).eq(new.items.iter().map(|item| item.id))
 }
 
 /// Changes the keys of a table, and drops the entries that get none.

@@ -21,7 +21,7 @@ impl DerefMut for Item {
 }
 
 /// Programs that were written for earlier releases read `config.spread_systems`.
-impl Deref for Config {
+impl<L> Deref for Config<L> {
     type Target = ClusterRules;
 
     fn deref(&self) -> &ClusterRules {
@@ -29,7 +29,7 @@ impl Deref for Config {
     }
 }
 
-impl DerefMut for Config {
+impl<L> DerefMut for Config<L> {
     fn deref_mut(&mut self) -> &mut ClusterRules {
         &mut self.rules
     }

@@ -7,6 +7,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use super::ItemStore;
 use super::checks::url;
 use super::forms::{Confidential, Custom, FILE_PATH, Optional, Text, WholeNumber};
 use super::hooks::SCRIPT_NAME;
@@ -57,7 +58,7 @@ impl EtcdPool {
     }
 }
 
-impl Config {
+impl<L: ItemStore> Config<L> {
     /// Returns the pools of the systems in which this server takes part.
     pub fn my_pools(&self) -> impl Iterator<Item = &Arc<EtcdPool>> {
         self.pools_of(self.me)

@@ -22,6 +22,7 @@ mod needs;
 use std::fmt;
 use std::time::Duration;
 
+use super::ItemStore;
 use super::forms::{Custom, OneOf, Optional};
 use super::problem::Problems;
 use super::raw::{JsonNode, abbreviate};
@@ -113,7 +114,7 @@ pub struct PrivilegePlan {
     pub programs: Option<String>,
 }
 
-impl Config {
+impl<L: ItemStore> Config<L> {
     /// Returns the changes that the daemon of this server makes to its privileges.
     #[must_use]
     pub fn privilege_plan(&self) -> PrivilegePlan {

@@ -12,9 +12,10 @@
 
 use std::collections::BTreeSet;
 
+use super::ItemStore;
 use super::{Config, REPLACES, System};
 
-impl System {
+impl<L: ItemStore> System<L> {
     /// Returns the name of the system that this system replaces. The config may no longer have the
     /// replaced system.
     pub(crate) fn replaced_system(&self) -> Option<&str> {
@@ -25,7 +26,7 @@ impl System {
     }
 }
 
-impl Config {
+impl<L: ItemStore> Config<L> {
     /// Returns the systems that replace another one, or are replaced.
     pub(crate) fn versioned_systems(&self) -> Vec<usize> {
         let replaced: BTreeSet<_> = self.systems.iter().filter_map(System::replaced_system).collect();

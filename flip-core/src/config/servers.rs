@@ -111,6 +111,23 @@ impl Servers {
         by_id.get(first).map(|at| *at as usize).filter(|at| servers[*at].id == id)
     }
 
+    /// Returns for each of these servers its position in another list, by its id.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn positions_in(&self, other: &Self) -> Vec<Option<usize>> {
+        self.iter().enumerate().map(|(at, server)| other.with_id_near(&server.id, at)).collect()
+    }
+
+    /// Like [`Self::with_id`], for a server that is probably at this position.
+    pub(crate) fn with_id_near(&self, id: &str, at: usize) -> Option<usize> {
+        if self.get(at).is_some_and(|server| server.id == id) { Some(at) } else { self.with_id(id) }
+    }
+
+    /// Returns whether this list is an unchanged clone of another.
+    pub(crate) fn is_shared_with(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
     /// Returns the position of the server with this address.
     #[must_use]
     pub fn with_addr(&self, addr: SocketAddr) -> Option<usize> {

@@ -9,6 +9,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use super::ItemStore;
 use super::{Config, ReleaseMechanism, Timing};
 use crate::base::time::{format_duration, millis};
 
@@ -57,7 +58,7 @@ impl Timing {
     }
 }
 
-impl Config {
+impl<L: ItemStore> Config<L> {
     /// Returns the gains and costs of this config's timings.
     #[must_use]
     pub fn timing_tradeoff(&self) -> TimingTradeoff {

@@ -16,8 +16,9 @@ use std::time::Duration;
 use serde_json::{Map, json};
 
 use super::{is_shard_of, item_names, stored_shard_count};
+use crate::base::id::ItemId;
 use crate::catalog::Edit;
-use crate::config::{Config, EMBEDDED, REPLACES, RUN_HANDLERS, SHARD_COUNT, System};
+use crate::config::{EMBEDDED, Model, ModelSystem, REPLACES, RUN_HANDLERS, SHARD_COUNT};
 
 /// A system as a program declares it.
 pub struct Declaration<'a> {
@@ -75,7 +76,7 @@ impl Declaration<'_> {
     ///
     /// # Errors
     /// If the declaration contradicts the cluster.
-    pub fn edits(&self, config: &Config, scope: EditScope) -> Result<Vec<Edit>, DeclarationConflict> {
+    pub fn edits(&self, config: &Model, scope: EditScope) -> Result<Vec<Edit>, DeclarationConflict> {
         self.check(config)?;
 
         let mut edits = Vec::from_iter(self.system_edit(config, scope));
@@ -93,7 +94,7 @@ impl Declaration<'_> {
     /// If the declaration contradicts the cluster.
     pub fn edits_without_items(
         &self,
-        config: &Config,
+        config: &Model,
         scope: EditScope,
     ) -> Result<Vec<Edit>, DeclarationConflict> {
         self.check(config)?;
@@ -106,7 +107,7 @@ impl Declaration<'_> {
     ///
     /// # Errors
     /// If the two contradict each other.
-    pub fn check(&self, config: &Config) -> Result<(), DeclarationConflict> {
+    pub fn check(&self, config: &Model) -> Result<(), DeclarationConflict> {
         if let (Some(replaced), Some(system)) = (self.replaces, self.existing_system(config))
             && system.replaced_system() != Some(replaced)
         {
@@ -125,7 +126,7 @@ impl Declaration<'_> {
     }
 
     /// Returns the cluster's number of items, if they are fixed and are not the declared ones.
-    fn conflicting_item_count(&self, config: &Config) -> Option<usize> {
+    fn conflicting_item_count(&self, config: &Model) -> Option<usize> {
         // The items of such a system may change, so no list contradicts it.
         if self.kind == DeclarationKind::Spread {
             return None;
@@ -149,13 +150,13 @@ impl Declaration<'_> {
         Some(stored_count.unwrap_or(existing_items.len()))
     }
 
-    pub(super) fn existing_system<'c>(&self, config: &'c Config) -> Option<&'c System> {
+    pub(super) fn existing_system<'c>(&self, config: &'c Model) -> Option<&'c ModelSystem> {
         config.systems.iter().find(|system| system.name == self.name)
     }
 
     /// Returns the edit that creates the system if the config lacks it, or else rewrites it if
     /// `scope` says so.
-    fn system_edit(&self, config: &Config, scope: EditScope) -> Option<Edit> {
+    fn system_edit(&self, config: &Model, scope: EditScope) -> Option<Edit> {
         if self.existing_system(config).is_none() {
             return Some(self.creation_edit());
         }
@@ -185,43 +186,47 @@ impl Declaration<'_> {
     }
 
     /// Returns the edits that add the missing items, and rewrite the others if `scope` says so.
-    fn item_edits(&self, config: &Config, scope: EditScope) -> Vec<Edit> {
+    fn item_edits(&self, config: &Model, scope: EditScope) -> Vec<Edit> {
         let Self { name, kind, items, .. } = *self;
         let rewrites_items = matches!(scope, EditScope::Items | EditScope::All);
 
-        // A fast path: most members find the same items in the same order, and need not build the
-        // set of names below.
-        let has_same_item_list = self.existing_system(config).is_some_and(|system| {
-            system.items.iter().filter(|item| !item.retired).map(|item| &item.name).eq(items)
-        });
-        if has_same_item_list && !rewrites_items {
-            return Vec::new();
-        }
+        let existing = self.existing_system(config).map(|system| &system.items);
+        let has_item = |at: usize, item: &str| {
+            let Some(existing) = existing else { return false };
+            // Most members find the same items in the same order, and need not hash their names.
+            let is_in_place = existing.get(at).is_some_and(|known| known.name == item);
+            let found = if is_in_place { Some(at) } else { existing.position_of(ItemId::of(name, item)) };
+            found.is_some_and(|at| !existing[at].retired)
+        };
 
-        let existing_items = item_names(config, name);
         let mut edits = Vec::new();
-        for item in items {
-            if !existing_items.contains(item.as_str()) {
+        let mut found_count = 0;
+        for (at, item) in items.iter().enumerate() {
+            if !has_item(at, item) {
                 edits.push(Edit::SetItem { system: name.into(), value: json!(item), new: true });
-            } else if rewrites_items {
+                continue;
+            }
+
+            found_count += 1;
+            if rewrites_items {
                 // An empty change writes the item again, and keeps the settings that an operator
                 // has given it.
                 edits.push(Edit::ChangeItem { system: name.into(), item: item.clone(), change: Map::new() });
             }
         }
 
-        if kind == DeclarationKind::Shards {
+        if kind == DeclarationKind::Shards && existing.is_some_and(|it| it.named_len() > found_count) {
             // If a concurrent declaration with more shards has lost against this one, its extra
             // shards are left over, and are removed.
-            let surplus = existing_items.iter().filter(|item| !is_shard_of(item, items.len()));
-            edits.extend(surplus.map(|item| Edit::RemoveItem { system: name.into(), item: (*item).into() }));
+            let surplus = item_names(config, name).into_iter().filter(|item| !is_shard_of(item, items.len()));
+            edits.extend(surplus.map(|item| Edit::RemoveItem { system: name.into(), item: item.into() }));
         }
         edits
     }
 
     /// Returns the edit that lists the system in this member's entry of `servers`, which lets the
     /// member hold its items; none if no edit is needed.
-    fn own_entry_edit(&self, config: &Config, scope: EditScope) -> Option<Edit> {
+    fn own_entry_edit(&self, config: &Model, scope: EditScope) -> Option<Edit> {
         let me = config.my();
         let mut own_systems: Vec<_> =
             me.systems.iter().map(|system| &*config.systems[*system].name).collect();
@@ -246,7 +251,7 @@ impl Declaration<'_> {
 
     /// Returns the names of the other versions of the system that the cluster has.
     #[must_use]
-    pub fn other_versions<'c>(&self, config: &'c Config) -> Vec<&'c str> {
+    pub fn other_versions<'c>(&self, config: &'c Model) -> Vec<&'c str> {
         let versions = config.versions_of(self.replaces.unwrap_or(self.name));
         let names = versions.into_iter().map(|system| config.systems[system].name.as_str());
         names.filter(|name| *name != self.name).collect()

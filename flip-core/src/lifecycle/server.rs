@@ -281,7 +281,7 @@ impl Server {
         local.seeds.clone_from(&self.file.seeds);
 
         NodeSetup {
-            config: Arc::new(startup.config),
+            config: Arc::new(startup.config.into()),
             seed: entropy,
             generation,
             wall_clock_ms,

@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use crate::base::event::Event;
 use crate::base::time::Time;
-use crate::config::Config;
+use crate::config::Model;
 use crate::interface::{HostState, NodeInput};
 use crate::node::discovery::Discovery;
 use crate::node::items::Items;
@@ -260,7 +260,7 @@ impl NodeParts {
     }
 
     /// Switches to another config, and then settles. Only what has changed is touched.
-    fn switch_config(&mut self, config: Arc<Config>, change: ConfigChange) {
+    fn switch_config(&mut self, config: Arc<Model>, change: ConfigChange) {
         // In a large cluster, a change that all servers make is not announced to each of them,
         // which would take a datagram for each pair.
         let is_announced_to_few =
@@ -273,6 +273,9 @@ impl NodeParts {
         let what = self.replica.set_wanted_config(config);
         self.replica.apply_config(&mut self.base, &mut self.items);
         self.replica.restore_participation(&mut self.base);
+        if change == ConfigChange::Own {
+            self.items.table.schedule_all();
+        }
 
         self.schedule_voter_agreement();
         self.base.cx.event(Event::ConfigChanged { what });

@@ -12,7 +12,7 @@ use std::time::Duration;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
 use crate::catalog::{Catalog, LocalSettings};
-use crate::config::Config;
+use crate::config::{Config, Model};
 use crate::interface::{Effect, FailureKind, HostState, NodeInput, NodeOutput, StateWrite, StopReason};
 use crate::io::{CheckFault, DrainingConnections, Input, Output};
 use crate::node::parts::NodeParts;
@@ -26,7 +26,10 @@ impl Node {
     /// If `start.generation` is zero, which is reserved for "never seen".
     #[must_use]
     pub fn new(config: Arc<Config>, start: Start, now: Time) -> Self {
-        Self { parts: NodeParts::new(config, start.generation, start.seed, start.keys, now) }
+        let model = Arc::new(Model::from(&*config));
+        let mut node = Self { parts: NodeParts::new(model, start.generation, start.seed, start.keys, now) };
+        node.parts.base.cx.released_content_hash = Some(node.portable_content_hash());
+        node
     }
 
     /// Handles one input. `now` must not go back.
@@ -45,7 +48,7 @@ impl Node {
     /// voters runs the last change. Otherwise two of them might grant the same lease to two
     /// servers.
     pub fn adopt(&mut self, config: Arc<Config>, now: Time) {
-        self.handle_input(NodeInput::Config(config), now);
+        self.handle_input(NodeInput::Config(Arc::new(Model::from(&*config))), now);
     }
 
     /// Returns the next effect for the driver to carry out, if any.
@@ -271,7 +274,7 @@ fn released_write(write: StateWrite) -> Option<Output> {
 
 fn released_effect(effect: Effect) -> Option<Output> {
     Some(match effect {
-        Effect::Config(config) => Output::Config(config),
+        Effect::Config(config) => Output::Config(Arc::new(config.to_config())),
         Effect::Event(event) => Output::Event(event),
         Effect::Hook(call) => Output::Hook(call),
         Effect::Post(call) => Output::Post(call),

@@ -13,8 +13,8 @@ use crate::base::event::Event;
 use crate::base::id::{ItemRef, Peer};
 use crate::base::time::Time;
 use crate::catalog::{Catalog, LocalSettings};
-use crate::config::Config;
 use crate::config::privileges::PrivilegePlan;
+use crate::config::{Config, Model};
 use crate::interface::ScriptRules;
 use crate::interface::StateWrite;
 use crate::node::Node;
@@ -37,7 +37,7 @@ use crate::wire::stored::{StoredFlags, StoredKeys, StoredVoterState};
 pub struct NodeSetup {
     /// The config to run. With a catalog, it is the result of
     /// [`load_at_start`](crate::catalog::load_at_start).
-    pub config: Arc<Config>,
+    pub config: Arc<Model>,
     /// Entropy for the session, nonces and random choices. The same setup, inputs and times give
     /// the same outputs.
     pub seed: [u8; 32],
@@ -195,14 +195,14 @@ impl Node {
     #[must_use]
     pub fn detached(config: Arc<Config>, now: Time) -> Self {
         let (generation, seed, stored_keys) = (1, [0; 32], None);
-        Self { parts: NodeParts::new(config, generation, seed, stored_keys, now) }
+        Self { parts: NodeParts::new(Arc::new(Model::from(&*config)), generation, seed, stored_keys, now) }
     }
 }
 
 impl NodeParts {
     /// Returns the parts of a node that knows only its config and its keys.
     pub(super) fn new(
-        config: Arc<Config>,
+        config: Arc<Model>,
         generation: u64,
         seed: [u8; 32],
         stored_keys: Option<StoredKeys>,
@@ -216,7 +216,7 @@ impl NodeParts {
         let swim = Swim::new(me, &config.timing, full_mesh, StdRng::from_seed(rng.random()));
         let ring = StoredKeys::ring_for(stored_keys.clone(), &config.key);
         let keys = StoredKeys::new(&config.key, ring.clone());
-        let seals = PacketSealer::new(Arc::clone(&config), ring, rng.next_u64());
+        let seals = PacketSealer::for_model(Arc::clone(&config), ring, rng.next_u64());
 
         let leases = NodeLeases::new(&config, rng.next_u64(), now);
         let mut items = Items::new(&config, now);

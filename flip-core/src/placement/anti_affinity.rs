@@ -6,11 +6,10 @@ use std::collections::BTreeMap;
 
 use super::HolderList;
 use crate::base::id::ItemId;
-use crate::config::Item;
+use crate::config::{ItemList, ItemProperty};
 
 /// Returns the positions of the items that are never on one server with this one.
-#[must_use]
-pub fn apart_from(items: &[Item], item: usize) -> Vec<usize> {
+pub(crate) fn conflicts_of(items: &ItemList, item: usize) -> Vec<usize> {
     AntiAffinity::new(items).conflicts_of(item).to_vec()
 }
 
@@ -18,9 +17,10 @@ pub fn apart_from(items: &[Item], item: usize) -> Vec<usize> {
 pub(super) struct AntiAffinity(BTreeMap<usize, Vec<usize>>);
 
 impl AntiAffinity {
-    pub(super) fn new(items: &[Item]) -> Self {
+    pub(super) fn new(items: &ItemList) -> Self {
         let mut conflicts: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
-        if items.iter().flat_map(|item| &item.placing).all(|placing| placing.apart.is_empty()) {
+        let constrained = items.with(ItemProperty::Constrained);
+        if constrained.flat_map(|(_, item)| &item.placing).all(|placing| placing.apart.is_empty()) {
             return Self(conflicts);
         }
 
@@ -44,6 +44,6 @@ impl AntiAffinity {
     /// Returns whether no item that conflicts with this one is placed on the server. `placed` has
     /// the holders of each item so far.
     pub(super) fn allows(&self, placed: &[HolderList], item: usize, server: usize) -> bool {
-        self.conflicts_of(item).iter().all(|other| !placed[*other].contains(&server))
+        self.conflicts_of(item).iter().all(|other| placed.get(*other).is_none_or(|it| !it.contains(&server)))
     }
 }

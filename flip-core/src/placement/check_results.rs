@@ -13,11 +13,11 @@
 //! `eligible.rs` collects the results, and calls `best_servers`.
 
 use crate::base::id::{ItemId, ItemRef};
-use crate::config::{Config, WhenAllFail};
+use crate::config::{Model, WhenAllFail};
 
 /// Returns the ids under which servers publish an item's checks, in the order of
 /// [`Config::item_checks`], and then its link. Empty if there is nothing to compare.
-pub(crate) fn check_ids(config: &Config, at: ItemRef) -> Vec<ItemId> {
+pub(crate) fn check_ids(config: &Model, at: ItemRef) -> Vec<ItemId> {
     let system = &config.systems[at.system];
     let item = config.item_at(at);
     if item.policy.when_all_fail != WhenAllFail::Keep || system.checks.len() + item.checks.len() < 2 {

@@ -24,8 +24,9 @@ pub use self::by_health::ItemEligibility;
 use crate::base::fitness::Fitness;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
-use crate::config::{Config, Item, SystemKind, WhenAllFail};
-use crate::placement::{self, HolderList, check_results, sticky};
+use crate::config::{ItemProperty, Model, ModelItem, SystemKind, WhenAllFail};
+use crate::placement::placed::sorted_items;
+use crate::placement::{self, HolderList, Homes, Placement, Task, check_results, sticky};
 
 /// The cluster state that the rules depend on. A node provides its members and their facts, and a
 /// plan provides a hypothetical state.
@@ -51,11 +52,14 @@ pub(crate) trait EligibilitySource {
     fn holders(&self, at: ItemRef) -> HolderList;
     /// Returns whether a server must not get the item, because another host may have it.
     fn may_be_held_elsewhere(&self, server: usize, at: ItemRef) -> bool;
+    /// Returns the items of a system for which `is_failing` or `may_be_held_elsewhere` may be true;
+    /// none if that may be any item.
+    fn troubled_items(&self, system: usize) -> Option<Vec<usize>>;
 }
 
 /// The rules for one system: which servers may hold its items now, and which ones do.
 pub(crate) struct SystemRules<'a, S> {
-    config: &'a Config,
+    config: &'a Model,
     system: usize,
     cluster: S,
     ready: Vec<bool>,
@@ -79,7 +83,7 @@ enum Candidates {
 }
 
 impl<'a, S: EligibilitySource> SystemRules<'a, S> {
-    pub(crate) fn new(config: &'a Config, system: usize, cluster: S) -> Self {
+    pub(crate) fn new(config: &'a Model, system: usize, cluster: S) -> Self {
         let spec = &config.systems[system];
         let hold_down_ends: Vec<_> = (0..config.servers.len())
             .map(
@@ -107,10 +111,7 @@ impl<'a, S: EligibilitySource> SystemRules<'a, S> {
                 .collect();
         }
 
-        let may_differ_by_item = cluster.is_any_unfit()
-            || last_resort.contains(&true)
-            || !spec.checks.is_empty()
-            || spec.items.iter().any(|item| !item.checks.is_empty());
+        let may_differ_by_item = cluster.is_any_unfit() || last_resort.contains(&true) || spec.has_checks();
         let candidates =
             if may_differ_by_item { vec![OnceCell::new(); spec.items.len()] } else { Vec::new() };
 
@@ -119,7 +120,7 @@ impl<'a, S: EligibilitySource> SystemRules<'a, S> {
 
     /// Places all items. With `is_sticky`, an item that is away from its home stays with its holder
     /// if the loads allow it. It is false while any server runs a release without that rule.
-    pub(crate) fn place(&self, is_sticky: bool) -> Vec<HolderList> {
+    pub(crate) fn place(&self, homes: Homes, is_sticky: bool) -> Placement {
         let Self { config, system, .. } = *self;
         let mut members = placement::members(config, system);
         if self.candidates.is_empty() {
@@ -128,13 +129,34 @@ impl<'a, S: EligibilitySource> SystemRules<'a, S> {
             members.retain(|server| self.ready[*server]);
         }
 
+        let task = match self.items_in_doubt(&homes) {
+            Some(examined) => Task { config, system, members: &members, homes, examined },
+            None => Task::for_all_items(config, system, &members, homes),
+        };
+
         let may_hold = |server: usize, item: usize| self.may_hold(server, item);
-        if !is_sticky {
-            return placement::assign_items(config, system, &members, may_hold).placed;
+        let placed = if is_sticky {
+            sticky::assign_sticky(&task, may_hold, |item| self.cluster.holders(ItemRef { system, item }))
+        } else {
+            placement::assign_items(&task, may_hold).placed
+        };
+        task.into_placement(placed)
+    }
+
+    /// Returns the items that might not be at home, ascending; none if that may be any item.
+    fn items_in_doubt(&self, homes: &Homes) -> Option<Vec<usize>> {
+        let spec = &self.config.systems[self.system];
+        let may_differ_by_item = !self.candidates.is_empty() || spec.items.has_any(ItemProperty::Constrained);
+        if may_differ_by_item || spec.kind == SystemKind::Replicate {
+            return None;
         }
-        sticky::assign_sticky(config, system, &members, may_hold, |item| {
-            self.cluster.holders(ItemRef { system, item })
-        })
+
+        let troubled = self.cluster.troubled_items(self.system)?;
+        let staying = spec.items.with(ItemProperty::Sticky).filter(|(_, item)| item.stay.is_some());
+        let homeless = homes.items_of(|home| !self.past_hold_down[home]);
+
+        let items = troubled.into_iter().chain(staying.map(|(item, _)| item)).chain(homeless);
+        Some(sorted_items(items.filter(|item| *item < spec.items.named_len())))
     }
 
     /// Returns for each server whether it may hold an item.
@@ -279,7 +301,7 @@ impl<'a, S: EligibilitySource> SystemRules<'a, S> {
     }
 
     /// Returns the drained servers that may hold an item as a last resort.
-    fn drained_candidates(&self, item: &Item, eligibility: &ItemEligibility) -> Vec<bool> {
+    fn drained_candidates(&self, item: &ModelItem, eligibility: &ItemEligibility) -> Vec<bool> {
         let drained = item.restrict_to_allowed_servers(&self.last_resort);
         // The second argument counts all drained servers as past their hold-down.
         eligibility.fit(&drained, &drained).unwrap_or_else(|| {

@@ -6,8 +6,9 @@
 
 use std::collections::BTreeMap;
 
+use crate::base::hash::mix_u64;
 use crate::base::id::{ItemId, ShortId};
-use crate::config::Config;
+use crate::config::Model;
 
 /// Servers grouped by their load, so that an item finds its server without a search through all of
 /// them.
@@ -24,7 +25,7 @@ struct Candidate {
 
 impl ServersByLoad {
     /// Groups the servers `members`. `load` has an entry for each server of the config.
-    pub(super) fn new(config: &Config, members: &[usize], load: &[usize]) -> Self {
+    pub(super) fn new(config: &Model, members: &[usize], load: &[usize]) -> Self {
         let mut buckets: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for index in members {
             let server = &config.servers[*index];
@@ -71,12 +72,8 @@ fn rendezvous_winner(id: ItemId, servers: &[Candidate], eligible: impl Fn(usize)
 /// Returns the rendezvous weight of a server for an item (Thaler and Ravishankar 1998). The lowest
 /// one wins.
 ///
-/// The id of an item is the hash of its name. It is the seed of a generator (SplitMix64: Steele,
-/// Lea and Flood 2014), and the number of the server picks one of the outputs. No two servers get
-/// the same.
+/// The id of an item is the hash of its name. It is the seed of a generator (SplitMix64), and the
+/// number of the server picks one of the outputs. No two servers get the same.
 const fn rendezvous_weight(ItemId(item): ItemId, ShortId(server): ShortId) -> u64 {
-    let state = item.wrapping_add((server as u64 + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15));
-    let state = (state ^ state >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    let state = (state ^ state >> 27).wrapping_mul(0x94D0_49BB_1331_11EB);
-    state ^ state >> 31
+    mix_u64(item.wrapping_add((server as u64 + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15)))
 }

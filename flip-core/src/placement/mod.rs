@@ -4,22 +4,27 @@
 //! It needs no messages: two nodes with the same config and the same live members compute the same
 //! holders. The present holder only decides whether an item stays there ([`place_sticky`]).
 //!
-//! The items of a *sharded* system have one holder each, which `place` finds in three steps:
+//! The items of a *sharded* system have one holder each, which `assign_items` finds in three steps:
 //!
-//! 1. `homes` gives each item a home, from the config alone.
+//! 1. `Homes` gives each item a home, from the config alone.
 //! 2. Each item goes to its first eligible preferred server: its stay in the catalog, its home, or
 //!    a further server that it names.
 //! 3. The remaining items, the *orphans*, go to the eligible servers with the fewest items.
 //!
 //! An item of a *replicated* system is on every eligible server. `eligible` decides which servers
 //! are eligible, and `node::items::assignment` calls all this whenever the cluster changes.
+//!
+//! A node runs these steps only for the items that might be away from home (`Task::examined`). A plan
+//! runs them for all items, and the simulator compares the two.
 
 mod anti_affinity;
 pub(crate) mod check_results;
 pub(crate) mod eligible;
 mod home_assignment;
 mod least_loaded;
+mod placed;
 pub mod plan;
+mod released;
 mod sticky;
 
 use smallvec::{SmallVec, smallvec};
@@ -28,11 +33,11 @@ use self::anti_affinity::AntiAffinity;
 use self::least_loaded::ServersByLoad;
 pub use crate::aliases::placement::*;
 use crate::base::id::ItemRef;
-use crate::config::{Check, Config, Item, SystemKind};
-pub use crate::placement::anti_affinity::apart_from;
-pub(crate) use crate::placement::home_assignment::is_unconstrained;
-pub use crate::placement::home_assignment::{homes, overloaded_server};
-pub use crate::placement::sticky::place_sticky;
+use crate::config::{Check, Config, ItemProperty, ItemStore, Model, ModelItem, SystemKind};
+pub(crate) use crate::placement::anti_affinity::conflicts_of;
+pub(crate) use crate::placement::home_assignment::{Homes, is_unconstrained};
+pub(crate) use crate::placement::placed::Placement;
+pub use crate::placement::released::{apart_from, homes, overloaded_server, place, place_sticky};
 
 /// Positions of the servers that hold an item: one for a sharded item, any number for a replicated
 /// one, none if no server may hold it.
@@ -41,65 +46,83 @@ pub type Holders = Vec<usize>;
 /// [`Holders`] that need no allocation for a sharded item.
 pub(crate) type HolderList = SmallVec<[usize; 1]>;
 
-/// Places all items of `system`. `eligible(server, item)` tells whether a server may hold an item
-/// now.
-///
-/// An item goes to the first eligible server among its stay (`failback`), its home, and the servers
-/// that it names after its home. The other items go, in listed order, to the eligible server with
-/// the fewest items. Ties are decided by priority, then by rendezvous hash. Two items that are to
-/// be `apart` are never on one server, even if one of them is then nowhere.
-///
-/// So if a server fails, only its items move, and when it returns, only its items come back. Loads
-/// differ by at most one if all items may be everywhere.
-#[must_use]
-pub fn place(config: &Config, system: usize, eligible: impl Fn(usize, usize) -> bool) -> Vec<Holders> {
-    into_holders(assign_items(config, system, &members(config, system), eligible).placed)
+/// The items of one system that are to be placed.
+struct Task<'a> {
+    config: &'a Model,
+    system: usize,
+    /// The servers of the system. It may lack those that are eligible for nothing.
+    members: &'a [usize],
+    homes: Homes,
+    /// The items to place, ascending. All others are known to be at home, and count only for the
+    /// loads. If any item has constraints, these are all items.
+    examined: Vec<usize>,
 }
 
-/// The placement of one system.
+impl<'a> Task<'a> {
+    fn for_all_items(config: &'a Model, system: usize, members: &'a [usize], homes: Homes) -> Self {
+        // A retired item is placed nowhere.
+        let examined = (0..config.systems[system].items.named_len()).collect();
+        Self { config, system, members, homes, examined }
+    }
+
+    /// Returns for each server the number of items that are at home there, and are not examined.
+    fn base_loads(&self) -> Vec<usize> {
+        let mut loads = self.homes.loads().to_vec();
+        for home in self.examined.iter().filter_map(|item| self.homes.of(*item)) {
+            loads[home] -= 1;
+        }
+        loads
+    }
+
+    /// Returns the result. `placed` has the holders of each examined item.
+    fn into_placement(self, placed: Vec<HolderList>) -> Placement {
+        Placement::new(self.homes, self.examined.into_iter().zip(placed))
+    }
+}
+
+/// The servers for the examined items of a [`Task`].
 struct Assignment {
-    /// The holders of each item.
+    /// The holders of each examined item.
     placed: Vec<HolderList>,
-    /// The items that none of their preferred servers may hold, in listed order. They go to the
-    /// least loaded server.
+    /// The items that none of their preferred servers may hold, as indices into `placed`, ascending.
+    /// They go to the least loaded server.
     orphans: Vec<usize>,
 }
 
-/// Places all items of a system. `members` may lack servers that are eligible for nothing.
-fn assign_items(
-    config: &Config,
-    system: usize,
-    members: &[usize],
-    eligible: impl Fn(usize, usize) -> bool,
-) -> Assignment {
+/// Places the examined items. `eligible(server, item)` tells whether a server may hold an item now.
+fn assign_items(task: &Task<'_>, eligible: impl Fn(usize, usize) -> bool) -> Assignment {
+    let Task { config, system, members, ref homes, ref examined } = *task;
     let spec = &config.systems[system];
-    let eligible = |server: usize, item: usize| !spec.items[item].retired && eligible(server, item);
     let may_hold = |server: usize, item: usize| spec.items[item].may_be_on(server) && eligible(server, item);
 
     if spec.kind == SystemKind::Replicate {
-        let placed = (0..spec.items.len())
-            .map(|item| members.iter().copied().filter(|server| may_hold(*server, item)).collect())
-            .collect();
-        return Assignment { placed, orphans: Vec::new() };
+        let holders = |item: &usize| members.iter().copied().filter(|it| may_hold(*it, *item)).collect();
+        return Assignment { placed: examined.iter().map(holders).collect(), orphans: Vec::new() };
     }
 
     // Each item goes to its first preferred server that may hold it.
-    let mut load = vec![0usize; config.servers.len()];
-    let mut placed = vec![HolderList::new(); spec.items.len()];
+    let mut load = task.base_loads();
+    let mut placed = vec![HolderList::new(); examined.len()];
     let anti_affinity = AntiAffinity::new(&spec.items);
-    for (item, home) in homes(config, system).into_iter().enumerate() {
+    for (index, &item) in examined.iter().enumerate() {
+        let Some(home) = homes.of(item) else { continue };
         let found = preferred_servers(config, ItemRef { system, item }, home)
             .find(|server| may_hold(*server, item) && anti_affinity.allows(&placed, item, *server));
         if let Some(server) = found {
             load[server] += 1;
-            placed[item] = smallvec![server];
+            placed[index] = smallvec![server];
         }
+    }
+
+    let orphans: Vec<_> = (0..placed.len()).filter(|index| placed[*index].is_empty()).collect();
+    if orphans.is_empty() {
+        return Assignment { placed, orphans };
     }
 
     // The items that are left go to the least loaded servers.
     let mut servers_by_load = ServersByLoad::new(config, members, &load);
-    let orphans: Vec<_> = (0..placed.len()).filter(|item| placed[*item].is_empty()).collect();
-    for &item in &orphans {
+    for &index in &orphans {
+        let item = examined[index];
         let id = spec.items[item].id;
         // The predicate runs for many servers, so items without constraints get the cheaper one.
         let found = if spec.items[item].placing.is_none() && anti_affinity.conflicts_of(item).is_empty() {
@@ -109,16 +132,14 @@ fn assign_items(
                 may_hold(server, item) && anti_affinity.allows(&placed, item, server)
             })
         };
-        if let Some(server) = found {
-            placed[item].push(server);
-        }
+        placed[index].extend(found);
     }
     Assignment { placed, orphans }
 }
 
 /// Returns the servers that an item tries in this order: the one where it stays, its home, and
 /// those that it names after its home.
-fn preferred_servers(config: &Config, at: ItemRef, home: usize) -> impl Iterator<Item = usize> {
+fn preferred_servers(config: &Model, at: ItemRef, home: usize) -> impl Iterator<Item = usize> {
     let item = config.item_at(at);
     let is_member = move |server: &usize| config.takes_part(*server, at.system);
     let next = item.placing.iter().flat_map(|placing| &placing.next).copied();
@@ -128,25 +149,21 @@ fn preferred_servers(config: &Config, at: ItemRef, home: usize) -> impl Iterator
 /// Returns the servers of a system by priority, then by listed order. Homes are assigned in this
 /// order.
 #[must_use]
-pub fn members(config: &Config, system: usize) -> Vec<usize> {
+pub fn members(config: &Config<impl ItemStore>, system: usize) -> Vec<usize> {
     let mut members: Vec<_> =
         (0..config.servers.len()).filter(|server| config.takes_part(*server, system)).collect();
     members.sort_by_key(|index| (config.servers[*index].priority, *index));
     members
 }
 
-pub(crate) fn into_holders(placed: Vec<HolderList>) -> Vec<Holders> {
-    placed.into_iter().map(HolderList::into_vec).collect()
-}
-
-impl Config {
+impl Model {
     /// Returns all items, in listed order.
     pub(crate) fn item_refs(&self) -> impl Iterator<Item = ItemRef> {
         let systems = self.systems.iter().enumerate();
         systems.flat_map(|(system, spec)| (0..spec.items.len()).map(move |item| ItemRef { system, item }))
     }
 
-    pub(crate) fn item_at(&self, at: ItemRef) -> &Item {
+    pub(crate) fn item_at(&self, at: ItemRef) -> &ModelItem {
         &self.systems[at.system].items[at.item]
     }
 
@@ -163,6 +180,39 @@ impl Config {
     /// Returns whether the config allows an item on a server.
     pub(crate) fn may_hold(&self, server: usize, at: ItemRef) -> bool {
         self.takes_part(server, at.system) && self.item_at(at).may_be_on(server)
+    }
+
+    /// Returns the items that no server may hold.
+    pub(crate) fn unplaceable_items(&self) -> impl Iterator<Item = ItemRef> {
+        self.systems.iter().enumerate().flat_map(move |(system, spec)| {
+            // Without constraints, an item has a server unless its whole system has none.
+            let has_members = (0..self.servers.len()).any(|server| self.takes_part(server, system));
+            let is_in_doubt = !has_members || spec.items.has_any(ItemProperty::Constrained);
+            let items =
+                (0..if is_in_doubt { spec.items.len() } else { 0 }).map(move |item| ItemRef { system, item });
+            items.filter(|at| self.is_unplaceable(*at))
+        })
+    }
+
+    /// Returns whether no server may hold an item.
+    pub(crate) fn is_unplaceable(&self, at: ItemRef) -> bool {
+        !self.item_at(at).retired && self.allowed_servers(at).next().is_none()
+    }
+
+    /// Returns the items that have a property, in listed order.
+    pub(crate) fn items_with(&self, property: ItemProperty) -> impl Iterator<Item = ItemRef> {
+        let systems = self.systems.iter().enumerate();
+        systems.flat_map(move |(system, spec)| {
+            spec.items.with(property).map(move |(item, _)| ItemRef { system, item })
+        })
+    }
+
+    /// Returns the items that have health checks, of their own or of their system, in listed order.
+    pub(crate) fn checked_items(&self) -> impl Iterator<Item = ItemRef> {
+        let systems = self.systems.iter().enumerate().filter(|(_, spec)| spec.has_checks());
+        let items = systems
+            .flat_map(|(system, spec)| (0..spec.items.len()).map(move |item| ItemRef { system, item }));
+        items.filter(|at| self.item_checks(*at).next().is_some())
     }
 
     /// Returns the position of a server, or an error for the operator.

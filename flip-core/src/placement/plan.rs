@@ -25,10 +25,10 @@ pub use self::takeover::{TakeoverBlocker, UnprotectedItem, unprotected_items};
 pub use self::what_if::WhatIf;
 use self::what_if::apply_what_if;
 use super::eligible::SystemRules;
-use super::{Holders, into_holders};
+use super::{Holders, Homes};
 pub use crate::aliases::placement_plan::*;
 use crate::base::id::ItemRef;
-use crate::config::{Config, IsolationPolicy, Item};
+use crate::config::{Config, IsolationPolicy, Model, ModelItem};
 
 /// Returns the consequences for the items of `config` if all events in `what_if` happen at once.
 ///
@@ -36,7 +36,15 @@ use crate::config::{Config, IsolationPolicy, Item};
 /// If a server or a system is unknown, or an item to add exists already. The error is one line for
 /// the operator.
 pub fn plan(config: &Config, cluster: impl Into<ClusterState>, what_if: Vec<WhatIf>) -> Result<Plan, String> {
-    let state_before = cluster.into();
+    plan_for_model(&config.into(), &cluster.into(), what_if)
+}
+
+/// Like [`plan`], for a model.
+pub(crate) fn plan_for_model(
+    config: &Model,
+    state_before: &ClusterState,
+    what_if: Vec<WhatIf>,
+) -> Result<Plan, String> {
     let mut state_after = state_before.clone();
     let mut config_after = config.clone();
     let mut notes = Vec::new();
@@ -44,7 +52,7 @@ pub fn plan(config: &Config, cluster: impl Into<ClusterState>, what_if: Vec<What
         apply_what_if(event, &mut config_after, &mut state_after, &mut notes)?;
     }
 
-    let placed_before = place_all(config, &state_before);
+    let placed_before = place_all(config, state_before);
     let quorum = quorum_after(config, &state_after.present);
     let placed_after = place_all(&config_after, &state_after);
 
@@ -93,16 +101,16 @@ pub fn plan(config: &Config, cluster: impl Into<ClusterState>, what_if: Vec<What
     Ok(Plan { what_if, quorum, moves, unheld, loads, notes, against: Vec::new() })
 }
 
-fn place_all(config: &Config, state: &ClusterState) -> Vec<Vec<Holders>> {
+pub(crate) fn place_all(config: &Model, state: &ClusterState) -> Vec<Vec<Holders>> {
     (0..config.systems.len())
         .map(|system| {
             let cluster = HypotheticalCluster { config, state, failed_server: None };
-            into_holders(SystemRules::new(config, system, cluster).place(state.steady))
+            SystemRules::new(config, system, cluster).place(Homes::new(config, system), state.steady).to_vec()
         })
         .collect()
 }
 
-fn quorum_after(config: &Config, present: &ClusterSnapshot) -> QuorumAfter {
+fn quorum_after(config: &Model, present: &ClusterSnapshot) -> QuorumAfter {
     let live_voters = config.voters.iter().filter(|voter| present.is_live(**voter)).count();
     QuorumAfter { live_voters, needed: config.quorum, seen: live_voters >= config.quorum }
 }
@@ -110,7 +118,7 @@ fn quorum_after(config: &Config, present: &ClusterSnapshot) -> QuorumAfter {
 /// Returns the servers of an item after the events if there is no quorum. Its key `isolated` then
 /// decides.
 fn holders_without_quorum(
-    item: &Item,
+    item: &ModelItem,
     held_before: &[usize],
     placed_with_quorum: &[usize],
     after: &ClusterSnapshot,
@@ -133,24 +141,24 @@ fn no_quorum_note(quorum: &QuorumAfter) -> String {
     )
 }
 
-fn item_name(config: &Config, at: ItemRef) -> ItemName {
+fn item_name(config: &Model, at: ItemRef) -> ItemName {
     ItemName { system: config.systems[at.system].name.clone(), item: config.item_at(at).name.clone() }
 }
 
-fn server_ids(config: &Config, servers: &[usize]) -> Vec<String> {
+fn server_ids(config: &Model, servers: &[usize]) -> Vec<String> {
     servers.iter().map(|server| config.servers[*server].id.clone()).collect()
 }
 
 /// Returns the servers of every item, by system, then item.
 #[must_use]
 pub fn place(config: &Config, cluster: impl Into<ClusterState>) -> Vec<Vec<Holders>> {
-    place_all(config, &cluster.into())
+    place_all(&config.into(), &cluster.into())
 }
 
 /// Returns for each server whether it may have an item.
 #[must_use]
 pub fn eligible(config: &Config, cluster: impl Into<ClusterState>, at: ItemRef) -> Vec<bool> {
-    let state = cluster.into();
+    let (config, state) = (&Model::from(config), cluster.into());
     SystemRules::new(config, at.system, HypotheticalCluster { config, state: &state, failed_server: None })
         .eligible(at.item)
 }

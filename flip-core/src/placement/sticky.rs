@@ -18,58 +18,41 @@ use std::collections::BTreeMap;
 
 use smallvec::smallvec;
 
-use crate::config::Config;
 use crate::placement::anti_affinity::AntiAffinity;
-use crate::placement::{Assignment, HolderList, Holders, assign_items, into_holders, members};
+use crate::placement::{Assignment, HolderList, Task, assign_items};
 
 /// An item that stays with its holder, although plain placement assigns it to `target`.
 #[derive(Clone, Copy)]
 struct StickyItem {
-    item: usize,
+    /// Its index among the examined items.
+    index: usize,
     holder: usize,
     target: usize,
 }
 
-/// Places all items of a system as [`place`](super::place) does, but leaves an item that is not at
-/// home with its holder. If a load then differs from the even share by more than one, items move to
-/// their plain placement, one after the other. `holds(server, item)` returns whether a server has
-/// an item or is about to.
-#[must_use]
-pub fn place_sticky(
-    config: &Config,
-    system: usize,
-    eligible: impl Fn(usize, usize) -> bool,
-    holds: impl Fn(usize, usize) -> bool,
-) -> Vec<Holders> {
-    let members = members(config, system);
-    let placed = assign_sticky(config, system, &members, eligible, |item| {
-        members.iter().copied().filter(|server| holds(*server, item)).collect()
-    });
-    into_holders(placed)
-}
-
-/// Like [`place_sticky`]. `members` are the system's servers, possibly without those that are
-/// eligible for nothing. `holders` returns the servers that have an item or are about to.
+/// Returns the holders of the examined items. `holders` returns the servers that have an item or are
+/// about to.
 pub(super) fn assign_sticky(
-    config: &Config,
-    system: usize,
-    members: &[usize],
+    task: &Task<'_>,
     eligible: impl Fn(usize, usize) -> bool,
     holders: impl Fn(usize) -> HolderList,
 ) -> Vec<HolderList> {
     // Step 1: the plain placement.
-    let Assignment { mut placed, orphans } = assign_items(config, system, members, &eligible);
+    let Assignment { mut placed, orphans } = assign_items(task, &eligible);
     if orphans.is_empty() {
         return placed;
     }
 
+    let Task { config, system, ref examined, .. } = *task;
     let items = &config.systems[system].items;
     let anti_affinity = AntiAffinity::new(items);
-    // A server that may hold nothing must not make the loads look uneven.
-    let mut members = members.to_vec();
-    members.retain(|server| (0..items.len()).any(|item| !items[item].retired && eligible(*server, item)));
+    // A server that may hold nothing must not make the loads look uneven. The items that are not
+    // examined are all eligible alike, so the first of them stands for the others.
+    let other = (0..items.named_len()).find(|item| examined.get(*item) != Some(item));
+    let mut members = task.members.to_vec();
+    members.retain(|server| other.iter().chain(examined).any(|item| eligible(*server, *item)));
 
-    let mut load = vec![0usize; config.servers.len()];
+    let mut load = task.base_loads();
     for server in placed.iter().flatten() {
         load[*server] += 1;
     }
@@ -79,8 +62,9 @@ pub(super) fn assign_sticky(
 
     // Step 2: leave orphans with their holders.
     let mut kept_by_holder: BTreeMap<usize, Vec<StickyItem>> = BTreeMap::new();
-    for item in orphans {
-        let [target] = placed[item][..] else { continue };
+    for index in orphans {
+        let [target] = placed[index][..] else { continue };
+        let item = examined[index];
         let holders = holders(item);
         let has_constraints = items[item].placing.is_some() || !anti_affinity.conflicts_of(item).is_empty();
         // While an item moves, both servers have it. If the target is one of them, the move goes
@@ -97,20 +81,20 @@ pub(super) fn assign_sticky(
         {
             load[target] -= 1;
             load[holder] += 1;
-            placed[item] = smallvec![holder];
-            kept_by_holder.entry(holder).or_default().push(StickyItem { item, holder, target });
+            placed[index] = smallvec![holder];
+            kept_by_holder.entry(holder).or_default().push(StickyItem { index, holder, target });
         }
     }
 
     // Step 3: even the loads out.
     while is_uneven(&members, &load) && load_spread(&members, &load) > plain_spread {
-        let Some(StickyItem { item, holder, target }) = take_next_move(&mut kept_by_holder, &members, &load)
+        let Some(StickyItem { index, holder, target }) = take_next_move(&mut kept_by_holder, &members, &load)
         else {
             break;
         };
         load[holder] -= 1;
         load[target] += 1;
-        placed[item] = smallvec![target];
+        placed[index] = smallvec![target];
     }
     placed
 }
@@ -127,7 +111,7 @@ fn take_next_move(
         .iter()
         .filter(|(holder, _)| load[**holder] == highest_load)
         .flat_map(|(_, items)| items.iter().copied().enumerate());
-    let (index, next) = on_fullest_servers.min_by_key(|(_, kept)| (load[kept.target], kept.item))?;
+    let (index, next) = on_fullest_servers.min_by_key(|(_, kept)| (load[kept.target], kept.index))?;
 
     Some(kept_by_holder.get_mut(&next.holder)?.swap_remove(index))
 }
@@ -151,7 +135,7 @@ mod tests {
     use rand::{RngExt, SeedableRng};
 
     use super::*;
-    use crate::placement::homes;
+    use crate::placement::{Holders, homes, place_sticky};
     use crate::testing;
 
     const SERVERS: &str = "abcdefg";

@@ -7,12 +7,14 @@
 //! states have changed. *Standby* is the state of an item that is not on that member, and is
 //! normally left out.
 
+mod journal;
 mod state_byte;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 use std::time::Duration;
 
+pub(crate) use self::journal::ChangeJournal;
 use self::state_byte::{WIRE_HOST_OWNED, WIRE_STANDBY, pack, unpack};
 use crate::base::event::ItemState;
 pub use crate::base::fitness::Fitness;
@@ -40,6 +42,7 @@ pub struct FactStore {
     failing: BTreeSet<(ItemId, usize)>,
     /// The servers with a [`MemberFacts::host_has`] that is not empty.
     with_host_items: BTreeSet<usize>,
+    journal: ChangeJournal,
     /// The digest, cached until something changes.
     digest: OnceLock<u64>,
 }
@@ -125,14 +128,23 @@ impl FactStore {
             reporters: BTreeSet::new(),
             failing: BTreeSet::new(),
             with_host_items: BTreeSet::new(),
+            journal: ChangeJournal::default(),
             digest: OnceLock::new(),
         }
     }
 
     /// Remaps the indices for a new config.
     pub fn reindex(&mut self, to: &IndexMap) {
-        let Self { server_count, configured_count, servers, reporters, failing, with_host_items, digest } =
-            self;
+        let Self {
+            server_count,
+            configured_count,
+            servers,
+            reporters,
+            failing,
+            with_host_items,
+            journal: _,
+            digest,
+        } = self;
         if !to.keeps_servers() {
             to.by_server(servers);
             to.set_of_servers(with_host_items);
@@ -166,6 +178,16 @@ impl FactStore {
     /// Returns whether the last facts of a server have an item as `Failing`.
     pub(crate) fn is_failing(&self, server: usize, item: ItemId) -> bool {
         self.failing.contains(&(item, server))
+    }
+
+    /// Returns the record of the items whose published states have changed.
+    pub(crate) const fn journal(&self) -> &ChangeJournal {
+        &self.journal
+    }
+
+    /// Returns the items that the last facts of some server have as `Failing`.
+    pub(crate) fn failing_items(&self) -> impl Iterator<Item = ItemId> {
+        self.failing.iter().map(|(item, _)| *item)
     }
 
     /// Returns the servers whose last facts name items that their host has outside of flip.
@@ -233,6 +255,7 @@ impl FactStore {
         for fact in &delta.changes {
             let Some((state, _)) = unpack(fact.state) else { continue };
             let item = ItemId(fact.item);
+            self.journal.record(item);
             let before = match state {
                 Some(state) => {
                     known.held.insert(item, (state, now - Duration::from_millis(fact.age_ms.into())))
@@ -269,6 +292,7 @@ impl FactStore {
                 continue;
             }
 
+            self.journal.record(item);
             changes.push((item, before.map(|(state, _)| state), after.map(|(state, _)| state)));
             for_wire.extend(match after {
                 Some((state, since)) => pack(Some(state), Fitness::Fit).map(|state| ItemFact {
@@ -318,7 +342,8 @@ impl FactStore {
         self.note_host_items(server, &facts.host_has);
 
         let old = self.servers.insert(server, facts).unwrap_or_default();
-        let new = &self.of(server).held;
+        let new = &self.servers[&server].held;
+        old.held.keys().chain(new.keys()).for_each(|item| self.journal.record(*item));
 
         let mut changes = ItemStateChanges::new();
         for (item, (before, _)) in &old.held {

@@ -310,7 +310,7 @@ impl SimWorld {
         let local = host.clock.local(now);
         let Some(node) = host.node.as_mut() else { return };
         self.checker.budget = None;
-        node.handle_input(NodeInput::Config(std::sync::Arc::new(config)), local);
+        node.handle_input(NodeInput::Config(std::sync::Arc::new(config.into())), local);
     }
 
     /// Notes that a daemon has started with the newest config from its file.

@@ -33,7 +33,7 @@ pub(super) struct DaemonRun {
 impl DaemonRun {
     pub(super) fn without_catalog(self, config: Config) -> NodeSetup {
         NodeSetup {
-            config: Arc::new(config),
+            config: Arc::new(config.into()),
             seed: self.entropy,
             generation: self.generation,
             wall_clock_ms: self.wall_clock_ms,
@@ -116,7 +116,7 @@ impl SimWorld {
             }
         };
 
-        self.hosts[index].config = Arc::clone(&setup.config);
+        self.hosts[index].config = Arc::new(setup.config.to_config());
         self.checker.started(index, self.now);
         self.note(Some(index), || format!("starts as generation {generation}"));
         setup.host.leftovers = self.find_leftovers(index);
@@ -655,7 +655,7 @@ impl SimWorld {
     fn apply_effect(&mut self, index: usize, effect: Effect) {
         match effect {
             Effect::Config(config) => {
-                self.hosts[index].config = config;
+                self.hosts[index].config = Arc::new(config.to_config());
                 self.report_host_addresses(index);
             }
             Effect::Event(event) => {

@@ -322,7 +322,7 @@ impl TestCluster {
 
     /// Gives another config to a node of [`TestProtocol::FixedConfig`].
     pub(crate) fn adopt(&mut self, at: usize, config: Config) {
-        self.feed(at, NodeInput::Config(Arc::new(config)));
+        self.feed(at, NodeInput::Config(Arc::new(config.into())));
     }
 }
 

@@ -20,12 +20,12 @@ pub use crate::aliases::wire_filter::*;
 use crate::base::event::Refusal;
 use crate::base::id::ShortId;
 use crate::base::limits;
-use crate::config::Config;
+use crate::config::Model;
 
 /// Compares headers with the keys and servers that a node knows. It never changes: the node
 /// replaces it.
 pub struct HeaderFilter {
-    config: Arc<Config>,
+    config: Arc<Model>,
     /// The address at which this node listens.
     local_addr: SocketAddr,
     keys: Vec<HeaderKey>,
@@ -45,7 +45,7 @@ pub(super) struct HeaderKey {
 
 impl HeaderFilter {
     pub(super) const fn new(
-        config: Arc<Config>,
+        config: Arc<Model>,
         local_addr: SocketAddr,
         keys: Vec<HeaderKey>,
         newest_version: u8,

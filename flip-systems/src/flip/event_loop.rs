@@ -326,7 +326,7 @@ impl EffectHandler for EventLoop {
             Effect::Post(call) => self.start_post_hook(call),
             Effect::Cancel { hook } => self.cancel_hook(hook),
             Effect::Event(event) => self.emit_event(node, event),
-            Effect::Config(config) => self.apply_config(node, config),
+            Effect::Config(config) => self.apply_config(node, Arc::new(config.to_config())),
             Effect::Check(call) => {
                 let run = self.checks.probe(call);
                 self.spawn_query(async move { Wakeup::CheckDone { id: call.id, result: run.await } });
@@ -345,7 +345,8 @@ impl EffectHandler for EventLoop {
                 self.spawn_query(async move { Wakeup::Observed { id, present: query.await } });
             }
             Effect::InspectHost { id, config, items } => {
-                let inspected = tokio::task::spawn_blocking(move || inspection::inspect(&config, &items));
+                let inspected =
+                    tokio::task::spawn_blocking(move || inspection::inspect(&config.to_config(), &items));
                 // After a panic, nothing is known against the items.
                 self.spawn_query(async move {
                     Wakeup::HostInspected { id, problems: inspected.await.unwrap_or_default() }

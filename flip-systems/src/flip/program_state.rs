@@ -67,7 +67,7 @@ impl ProgramState {
         };
 
         Ok(NodeSetup {
-            config: Arc::clone(config),
+            config: Arc::new((&**config).into()),
             seed,
             generation,
             wall_clock_ms: clock::wall_millis(),

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use flip_core::Command;
 use flip_core::catalog::Edit;
-use flip_core::config::Config;
+use flip_core::internal::Model;
 use flip_core::internal::{Declaration, EditScope, ItemTurn, MEMBER_FACT, format_warm_up};
 use flip_runtime::driver::CommandError;
 use tokio::time::{Instant, sleep};
@@ -38,7 +38,7 @@ pub(super) struct Declarations {
 
 impl Declarations {
     /// Records that this process runs a system, unless it runs another version of it.
-    fn mark_served(&mut self, declaration: &Declaration<'_>, config: &Config) -> Result<(), Error> {
+    fn mark_served(&mut self, declaration: &Declaration<'_>, config: &Model) -> Result<(), Error> {
         let name = declaration.name;
         let versions = declaration.other_versions(config);
         if let Some(other) = versions.iter().find(|other| self.served.contains(**other)) {

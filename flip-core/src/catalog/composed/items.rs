@@ -1,6 +1,6 @@
 //! Patches the config after a few items were added, changed, removed or moved, without parsing the
 //! other items again. The config is composed from the catalog, which has one key for each server,
-//! system and item. `ComposedConfig::after` tries a patch before a full rebuild.
+//! system and item. `ComposedModel::after` tries a patch before a full rebuild.
 //!
 //! 1. Group the changed keys of the catalog by system (`plan_patches`).
 //! 2. Load only the changed items, in a config without any other items (`load_changed_items`).
@@ -15,26 +15,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::{ChangedKeys, ComposedConfig, Patches, StoredHome, SystemPatch};
+use super::{ChangedKeys, ComposedModel, Patches, StoredHome, SystemPatch, positions_of};
 use crate::base::limits;
 use crate::catalog::compose::{self, EntryWarning, LoadedEntries};
 use crate::catalog::effective::EffectiveEntries;
 use crate::catalog::entry::{CatalogKey, LamportStamp};
 use crate::catalog::local::LocalSettings;
 use crate::catalog::store::Catalog;
-use crate::config::{Item, bounds};
+use crate::config::{ItemList, ModelItem, bounds};
 
 /// The changed items, loaded without the others.
 #[derive(Default)]
 struct LoadedItems {
     /// By the position of the system: the items with their creation stamps, the oldest first.
-    by_system: BTreeMap<usize, Vec<(LamportStamp, Item)>>,
+    by_system: BTreeMap<usize, Vec<(LamportStamp, ModelItem)>>,
     /// The length that they add to the rendered config.
     text_len: usize,
     warnings: Vec<EntryWarning>,
 }
 
-impl ComposedConfig {
+impl ComposedModel {
     /// Returns the patched config; none if a full rebuild is required.
     pub(super) fn try_patch_items(
         &self,
@@ -50,7 +50,6 @@ impl ComposedConfig {
         let patches = self.plan_patches(catalog, changed)?;
         let mut loaded = self.load_changed_items(catalog, local, &patches)?;
 
-        let mut created_stamps = self.created_stamps.clone();
         let mut has_dangling_homes = self.has_dangling_homes;
         let mut systems = Vec::with_capacity(self.config.systems.len());
         for (at, system) in self.config.systems.iter().enumerate() {
@@ -60,9 +59,10 @@ impl ComposedConfig {
             };
 
             let new_items = loaded.by_system.remove(&at).unwrap_or_default();
-            // `created_stamps[at]` is `None` for a system that cannot be patched, such as one with
-            // IP addresses, which have to be validated against each other.
-            let mut items = splice_items(&system.items, created_stamps[at].as_mut()?, patch, new_items);
+            let born = |item: &ModelItem| {
+                Some(catalog.active(&CatalogKey::Item(system.name.clone(), item.name.clone()))?.born)
+            };
+            let mut items = splice_items(&system.items, self.file_item_counts[at]?, patch, new_items, born)?;
             if items.len() > bounds::ITEMS {
                 return None;
             }
@@ -70,10 +70,9 @@ impl ComposedConfig {
             // A home is *dangling* if it names a server that takes no part in the item's system.
             // The config remembers that it has such homes, because they take effect when that
             // server joins the system.
-            for item in &mut items {
-                if patch.homes.get(&item.id).is_some_and(|name| *name == item.name) {
-                    has_dangling_homes |= self.update_home(catalog, at, item) == StoredHome::Dangling;
-                }
+            for position in positions_of(&items, &patch.homes) {
+                has_dangling_homes |=
+                    self.update_home(catalog, at, &mut items, position) == StoredHome::Dangling;
             }
             systems.push(system.with_items(items));
         }
@@ -91,7 +90,7 @@ impl ComposedConfig {
             config: Arc::new(self.config.with_systems(systems)),
             file: Arc::clone(&self.file),
             without_items: Arc::clone(&self.without_items),
-            created_stamps,
+            file_item_counts: self.file_item_counts.clone(),
             max_text_len,
             has_dangling_homes,
             stale_keys: BTreeSet::new(),
@@ -147,7 +146,7 @@ impl ComposedConfig {
                 return None;
             }
             let stamps = expected.iter().map(|&(stamp, ..)| stamp);
-            loaded.by_system.insert(at, stamps.zip(items.iter().cloned()).collect());
+            loaded.by_system.insert(at, stamps.zip(items.iter().cloned().map(Into::into)).collect());
         }
         Some(LoadedItems { warnings, ..loaded })
     }
@@ -163,32 +162,41 @@ impl ComposedConfig {
 }
 
 /// Returns the items of a system after a patch: the changed items are dropped, and `new_items` are
-/// merged in by creation stamp. `stamps` has the stamps of the added items, and is updated to
-/// match.
+/// merged in by creation stamp. The first `file_count` items are those of the file. `born` returns the
+/// stamp of an added item that has not changed.
 fn splice_items(
-    items: &[Item],
-    stamps: &mut Vec<LamportStamp>,
+    items: &ItemList,
+    file_count: usize,
     patch: &SystemPatch<'_>,
-    new_items: Vec<(LamportStamp, Item)>,
-) -> Vec<Item> {
-    debug_assert!(stamps.len() <= items.len(), "each stamp must belong to an item");
-    if patch.items.is_empty() {
-        return items.to_vec();
-    }
+    new_items: Vec<(LamportStamp, ModelItem)>,
+    born: impl Fn(&ModelItem) -> Option<LamportStamp>,
+) -> Option<ItemList> {
+    let changed = positions_of(items, &patch.items);
+    let mut spliced = items.clone();
 
-    let (from_file, added) = items.split_at(items.len() - stamps.len());
-    let mut merged = Vec::new();
-    for (stamp, item) in stamps.iter().zip(added) {
-        let is_changed = patch.items.get(&item.id).is_some_and(|name| *name == item.name);
-        if !is_changed {
-            merged.push((*stamp, item.clone()));
+    // The items before the first changed one stay where they are, and shared.
+    let first_changed = changed.first().copied().unwrap_or(items.len());
+    let mut kept = spliced.split_off(first_changed);
+    let mut position = first_changed..;
+    kept.retain(|_| position.next().is_some_and(|at| changed.binary_search(&at).is_err()));
+
+    // The two sorted lists are merged from their ends, because a new item is mostly the newest.
+    let mut newest_first = Vec::new();
+    for (stamp, item) in new_items.into_iter().rev() {
+        loop {
+            if kept.is_empty() && spliced.len() > file_count {
+                kept = spliced.split_off(spliced.len() - 1);
+            }
+            match kept.last() {
+                Some(last) if (born(last)?, &last.name) > (stamp, &item.name) => {
+                    newest_first.extend(kept.pop())
+                }
+                _ => break,
+            }
         }
+        newest_first.push(item);
     }
-    merged.extend(new_items);
-    // Both parts are sorted already, so this only merges them.
-    merged
-        .sort_by(|(stamp, item), (other_stamp, other)| (stamp, &item.name).cmp(&(other_stamp, &other.name)));
 
-    *stamps = merged.iter().map(|(stamp, _)| *stamp).collect();
-    from_file.iter().cloned().chain(merged.into_iter().map(|(_, item)| item)).collect()
+    spliced.extend(kept.into_iter().chain(newest_first.into_iter().rev()));
+    Some(spliced)
 }

@@ -1,6 +1,6 @@
 //! Updates the parsed config after servers have joined or left, without parsing its items again.
 //!
-//! The catalog has one key for each server, each item and each item's home. `ComposedConfig` caches
+//! The catalog has one key for each server, each item and each item's home. `ComposedModel` caches
 //! the `Config` that is built from the catalog. After a change, it tries the patch in this file
 //! before a full rebuild.
 //!
@@ -20,15 +20,18 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{ChangedKeys, ComposedConfig, StoredHome, SystemPatch};
+use super::{ChangedKeys, ComposedModel, StoredHome, SystemPatch, positions_of};
 use crate::catalog::compose::{self, LoadedEntries};
 use crate::catalog::effective::EffectiveEntries;
 use crate::catalog::entry::CatalogKey;
 use crate::catalog::local::LocalSettings;
 use crate::catalog::store::Catalog;
-use crate::config::{Config, Failback, Item, bounds};
+use crate::config::{ItemList, ItemProperty, Model, bounds};
 
-impl ComposedConfig {
+/// If more servers have changed, their list is sorted anew.
+const MAX_SPLICED_SERVERS: usize = 8;
+
+impl ComposedModel {
     /// Returns the config after the keys in `changed` have changed in the catalog; none if a full
     /// rebuild is required. `local` has the settings that apply to this server alone.
     pub(super) fn try_patch_servers(
@@ -65,9 +68,11 @@ impl ComposedConfig {
         // fails, the full rebuild reports the error.
         let entries = EffectiveEntries {
             servers: self.servers_after(catalog, &server_keys),
-            ..EffectiveEntries::clone(&self.without_items)
+            ..self.without_items.without_servers()
         };
-        let LoadedEntries { config, mut warnings, .. } = compose::load_effective(&entries, local).ok()?;
+        let loaded = self.load_by_sample(&entries, &server_keys, local);
+        let LoadedEntries { config, mut warnings, .. } =
+            loaded.or_else(|| compose::load_effective(&entries, local).ok())?;
         // This load has seen no items, so only its warnings about servers are taken. All other
         // warnings are carried over.
         warnings.retain(|warning| matches!(warning.key, CatalogKey::Server(_)));
@@ -86,11 +91,10 @@ impl ComposedConfig {
         }
 
         let mut patched = Self {
-            config: Arc::new(config),
+            config: Arc::new(config.into()),
             file: Arc::clone(&self.file),
             without_items: Arc::new(entries),
-            // These are the creation times of the items, which have not changed.
-            created_stamps: self.created_stamps.clone(),
+            file_item_counts: self.file_item_counts.clone(),
             max_text_len,
             // `copy_items_with_new_homes` sets this again if the catalog still names a home on a
             // server that is not in the item's system.
@@ -113,14 +117,11 @@ impl ComposedConfig {
     /// - The config sets the duration of leases (`lease`) explicitly. The default depends on the
     ///   items, so a load without items could choose another one.
     fn are_items_independent_of_servers(&self) -> bool {
-        let Config { lease_is_given, systems, .. } = &*self.config;
-        let is_independent = |item: &Item| {
-            let names_servers = item.prefer.is_some() || item.placing.is_some();
-            !names_servers && item.checks.is_empty()
+        let Model { lease_is_given, systems, .. } = &*self.config;
+        let is_independent = |items: &ItemList| {
+            !items.has_any(ItemProperty::Constrained) && !items.has_any(ItemProperty::Checked)
         };
-        if !lease_is_given
-            || !systems.iter().all(|system| system.is_embedded() && system.items.iter().all(is_independent))
-        {
+        if !lease_is_given || !systems.iter().all(|it| it.is_embedded() && is_independent(&it.items)) {
             return false;
         }
 
@@ -132,12 +133,33 @@ impl ComposedConfig {
         dangling.all(|warning| matches!(warning.key, CatalogKey::Server(_)))
     }
 
-    /// Returns the id and the JSON entry of each server that the catalog has now. Only the previous
-    /// servers and the `changed` keys are looked up, so the catalog need not be scanned.
+    /// Returns the id and the JSON entry of each server that the catalog has now. It begins with the
+    /// previous servers, so the catalog need not be scanned.
     fn servers_after(&self, catalog: &Catalog, changed: &ChangedKeys<'_>) -> Vec<(String, Arc<str>)> {
-        let known = self.without_items.servers.iter().map(|(id, _)| CatalogKey::Server(id.clone()));
-        let known: Vec<_> = known.collect();
-        catalog.effective_servers(known.iter().chain(changed.iter().copied()))
+        let known = &self.without_items.servers;
+        let is_changed =
+            |id: &String| changed.iter().any(|key| matches!(key, CatalogKey::Server(it) if it == id));
+        let is_in_file = |key: &CatalogKey| catalog.file().value(key).is_some();
+        if changed.len() > MAX_SPLICED_SERVERS || changed.iter().any(|key| is_in_file(key)) {
+            let known: Vec<_> = known.iter().map(|(id, _)| CatalogKey::Server(id.clone())).collect();
+            return catalog.effective_servers(known.iter().chain(changed.iter().copied()));
+        }
+
+        // The file's servers come first, and the added ones follow by their age.
+        let born = |id: &str| {
+            let key = CatalogKey::Server(id.to_owned());
+            catalog.active(&key).filter(|_| !is_in_file(&key)).map(|record| record.born)
+        };
+        let mut servers: Vec<_> = known.iter().filter(|(id, _)| !is_changed(id)).cloned().collect();
+        for key in changed {
+            let (CatalogKey::Server(id), Some(entry)) = (key, catalog.value(key)) else { continue };
+            let place = (born(id), id);
+            servers.insert(
+                servers.partition_point(|(other, _)| (born(other), other) < place),
+                (id.clone(), entry),
+            );
+        }
+        servers
     }
 
     /// Returns the items of the system at position `at`, with their homes as positions among the
@@ -152,28 +174,37 @@ impl ComposedConfig {
         catalog: &Catalog,
         at: usize,
         patch: Option<&SystemPatch<'_>>,
-    ) -> Vec<Item> {
-        let servers = self.config.servers.iter();
-        let new_positions: Vec<_> =
-            servers.map(|server| compose::home_index(&patched.config.servers, at, &server.id)).collect();
+    ) -> ItemList {
+        let old_items = &self.config.systems[at].items;
+        let servers = &patched.config.servers;
+        let mut new_positions = self.config.servers.positions_in(servers);
+        for position in &mut new_positions {
+            position.take_if(|server| !servers[*server].systems.contains(&at));
+        }
 
-        let mut items = self.config.systems[at].items.clone();
-        for item in &mut items {
-            // An item without a home may have one in the catalog, on a server that was missing
-            // until now and has just joined.
-            let may_get_home = item.home.is_none() && self.has_dangling_homes;
-            let has_new_home = patch.is_some_and(|patch| patch.homes.contains_key(&item.id));
-
-            // `update_home` reads the home from the catalog again. An item that does not return to
-            // its home automatically (`failback`) needs that call even if its home is unchanged: it
-            // may hold a second position, of the server on which it stays, and the call renews that
-            // too. For any other item, it is enough to translate the position of its home.
-            if may_get_home || has_new_home || item.policy.failback != Failback::Auto {
-                patched.has_dangling_homes |= patched.update_home(catalog, at, item) == StoredHome::Dangling;
-            } else if let Some(home) = item.home {
-                item.home = new_positions[home];
-                patched.has_dangling_homes |= item.home.is_none();
+        // A join moves no home, so that the items stay shared.
+        let mut items = old_items.clone();
+        let has_moved =
+            |(old, new): (usize, &Option<usize>)| *new != Some(old) && old_items.stored_load(old) > 0;
+        if new_positions.iter().enumerate().any(has_moved) {
+            for (position, item) in old_items.iter().enumerate() {
+                let home = item.home.and_then(|home| new_positions[home]);
+                patched.has_dangling_homes |= home.is_none() && item.home.is_some();
+                items.set_home(position, home, item.stay);
             }
+        }
+
+        // The catalog is read again for the homes that have changed in it, and for each item that may
+        // hold a second position, of the server on which it stays. An item without a home may have
+        // one in the catalog, on a server that was missing until now and has just joined.
+        let mut to_read = patch.map_or_else(Vec::new, |patch| positions_of(old_items, &patch.homes));
+        to_read.extend(old_items.with(ItemProperty::Sticky).map(|(position, _)| position));
+        if self.has_dangling_homes {
+            to_read.extend(old_items.without_home());
+        }
+        for position in to_read {
+            patched.has_dangling_homes |=
+                patched.update_home(catalog, at, &mut items, position) == StoredHome::Dangling;
         }
         items
     }
@@ -225,7 +256,7 @@ mod tests {
         for seed in 0..40 {
             let mut rng = StdRng::seed_from_u64(seed);
             let (mut catalog, local) = library_catalog(1, &[("carts", 8, "auto"), ("leader", 1, "never")]);
-            let mut known = ComposedConfig::new(&catalog, &local).expect("a config");
+            let mut known = ComposedModel::new(&catalog, &local).expect("a config");
 
             for step in 0..40 {
                 let entries: Vec<_> =
@@ -235,7 +266,7 @@ mod tests {
                 }
 
                 let changed = entries.iter().map(|(key, _)| key).collect();
-                let whole = ComposedConfig::new(&catalog, &local).expect("a config");
+                let whole = ComposedModel::new(&catalog, &local).expect("a config");
                 known = match known.try_patch_servers(&catalog, &local, &changed) {
                     Some(patched) => {
                         same(&patched, &whole, &format!("seed {seed} step {step}: {entries:?}"));

@@ -135,6 +135,26 @@ pub(super) fn parse_address_and_interface(text: &str) -> Result<(IpNet, Option<I
     Ok((net, Some(Interface::of(interface))))
 }
 
+/// Returns the addresses of an item with their prefixes. `ip` is none outside of `ip` systems.
+pub(in crate::config) fn addresses(ip: Option<&IpItem>) -> Vec<String> {
+    ip.iter().flat_map(|ip| &ip.parts).map(|part| part.net.to_string()).collect()
+}
+
+pub(in crate::config) fn has_address(ip: Option<&IpItem>, text: &str) -> bool {
+    ip.is_some_and(|ip| super::parse_vip(text).is_ok_and(|net| ip.has(net.addr())))
+}
+
+/// Returns false if all addresses of an item are on the interface `lo`.
+pub(in crate::config) fn has_neighbours(ip: Option<&IpItem>) -> bool {
+    let is_on_loopback =
+        |part: &IpItemAddress| matches!(&part.interface, Interface::Name(name) if name == "lo");
+    ip.is_none_or(|ip| !ip.parts.iter().all(is_on_loopback))
+}
+
+pub(in crate::config) fn has_own_mac(ip: Option<&IpItem>) -> bool {
+    ip.iter().flat_map(|ip| &ip.parts).any(|part| part.mac.is_some())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -23,6 +23,7 @@ mod system_settings;
 pub use self::address::parse_vip;
 pub(super) use self::address::{WITNESS_HELP, read_ping_address, read_server_address, read_witness_address};
 pub use self::group::{AUTO, Interface, IpItem, IpItemAddress, Ipv4Scope};
+pub(super) use self::group::{addresses, has_address, has_neighbours, has_own_mac};
 pub use self::options::{IpRoute, IpRule};
 pub(super) use self::system_settings::{IpSettings, check_settings};
 use super::parsed::{ParsedServer, ParsedSetting, ParsedSystem};

@@ -10,13 +10,14 @@ use std::collections::BTreeSet;
 
 use super::Capability;
 use crate::base::secret::without_arguments;
+use crate::config::ItemStore;
 use crate::config::programs::is_program;
 use crate::config::{Check, CheckKind, Config, HANDLERS, HookSettings, IP_UP, RUN_UP, System};
 
 /// Ports below this need a privilege, unless `net.ipv4.ip_unprivileged_port_start` says otherwise.
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
-impl Config {
+impl<L: ItemStore> Config<L> {
     /// Returns the capabilities without which this server's daemon cannot work, ascending.
     pub(super) fn required_capabilities(&self, server: usize) -> Vec<Capability> {
         let has_ip_system = self.systems_of(server).any(|system| system.alive == IP_UP);
@@ -109,19 +110,19 @@ impl Config {
     /// Returns the reason why a `notify` program runs on this server, if one does.
     fn reason_for_notify(&self, server: usize) -> Option<String> {
         self.systems_of(server).find_map(|system| {
-            let program = system.items.iter().find_map(|item| item.notify.as_ref())?;
+            let program = system.items.views().find_map(|item| item.notify)?;
             Some(format!("system {} notifies {program}", system.name))
         })
     }
 
-    fn systems_of(&self, server: usize) -> impl Iterator<Item = &System> {
+    fn systems_of(&self, server: usize) -> impl Iterator<Item = &System<L>> {
         let systems = self.servers.get(server).into_iter().flat_map(|server| &server.systems);
         systems.map(|system| &self.systems[*system])
     }
 
-    fn checks_of(&self, server: usize) -> impl Iterator<Item = (&System, &Check)> {
+    fn checks_of(&self, server: usize) -> impl Iterator<Item = (&System<L>, &Check)> {
         self.systems_of(server).flat_map(|system| {
-            let own = system.items.iter().flat_map(|item| &item.checks);
+            let own = system.items.views().flat_map(|item| item.checks);
             system.checks.iter().chain(own).map(move |check| (system, check))
         })
     }
@@ -129,7 +130,7 @@ impl Config {
 
 /// Returns a script or program that a system runs: its handler if that is not built in, else the
 /// script under one of the optional keys `post`, `via` and `pool`.
-fn any_script_of(system: &System) -> Option<&str> {
+fn any_script_of(system: &System<impl ItemStore>) -> Option<&str> {
     // `RUN_UP` is the built-in handler of `flip run`, but a script may have the same name. `is_run`
     // tells them apart.
     let is_native = if system.alive == RUN_UP {

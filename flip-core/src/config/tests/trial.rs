@@ -2,8 +2,9 @@
 
 use super::load_quickly;
 use crate::base::id::ItemRef;
+use crate::config::ConfigOverrides;
+use crate::config::Model;
 use crate::config::merge::{RetentionNeeds, merge};
-use crate::config::{Config, ConfigOverrides};
 
 /// A server that still has all its items.
 struct HasAll;
@@ -22,13 +23,13 @@ impl RetentionNeeds for HasAll {
     }
 }
 
-fn with_trial(value: &str) -> Config {
+fn with_trial(value: &str) -> Model {
     let text = format!(
         r#"{{ "key": "a key for this test", "servers": {{ "a": {{ "ip": "10.0.0.1" }} }},
              "cluster": {{ "system": {{ "ip": {{ "data": ["10.0.0.9"], "trial": {value} }} }} }} }}"#
     );
     let asked = ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() };
-    load_quickly(&text, &asked).unwrap().config
+    load_quickly(&text, &asked).unwrap().config.into()
 }
 
 /// Otherwise flip would take its address away at once, instead of handing it to the other tool.

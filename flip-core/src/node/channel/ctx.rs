@@ -8,7 +8,7 @@
 //! This file mostly stores the fields of `Ctx`, and the other parts keep them current.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -20,9 +20,10 @@ use crate::base::event::Event;
 use crate::base::id::{ItemId, ItemRef, ServerHash, ShortId};
 use crate::base::limits;
 use crate::base::time::{Time, millis};
-use crate::config::{Config, IsolationPolicy, ReleaseMechanism};
+use crate::config::{Config, IsolationPolicy, Model, ReleaseMechanism};
 use crate::interface::{CommandFailure, Effect, NodeOutput};
 use crate::node::channel::Channel;
+use crate::node::channel::config_hashes::ContentHashes;
 use crate::node::channel::history::OperatorHistory;
 use crate::node::channel::paths::PATH_REPORT_INTERVAL;
 use crate::node::channel::voting::ActiveVoters;
@@ -49,8 +50,10 @@ pub(crate) struct Ctx {
     pub(crate) wall_clock_at_start_ms: u64,
     /// The current config. It also has the servers and items of earlier configs that are still
     /// needed, marked as `retired`.
-    pub(crate) config: Arc<Config>,
-    /// All items of the config with consecutive indexes, so that tables about them are vectors.
+    pub(crate) config: Arc<Model>,
+    /// `config` in its released form, for a program that has asked for that.
+    pub(crate) released_config: OnceLock<Config>,
+    /// The slot of each item of the config, so that tables about them are vectors.
     pub(crate) item_index: ItemIndex,
     /// True if any item has a health check.
     pub(crate) has_health_checks: bool,
@@ -71,11 +74,10 @@ pub(crate) struct Ctx {
     /// The voter set, if there is one. In that case, `config.voters` is overwritten with the voters
     /// of the set.
     pub(crate) voting: ActiveVoters,
-    /// The config's `content_hash`, which covers everything that must be equal on all servers.
-    pub(crate) content_hash: u64,
-    /// `content_hash` as an early release (commit a7e94e9) computes it. That release hashes some
-    /// configs differently, and its servers would otherwise seem to run another config.
-    pub(crate) content_hash_of_a7e94e9: u64,
+    /// The hashes of everything in the config that must be equal on all servers.
+    pub(crate) content_hashes: ContentHashes,
+    /// `Config::content_hash` of the config; none unless the released API has made this node.
+    pub(crate) released_content_hash: Option<u64>,
     /// When this node began to work with its config.
     pub(crate) config_changed_at: Time,
     pub(crate) rng: StdRng,
@@ -95,7 +97,7 @@ pub(crate) struct Ctx {
 impl Ctx {
     /// Creates the context of a node that starts at `now`.
     pub(crate) fn new(
-        config: Arc<Config>,
+        config: Arc<Model>,
         generation: u64,
         seals: PacketSealer,
         rng: StdRng,
@@ -103,7 +105,6 @@ impl Ctx {
     ) -> Self {
         let mut timers = Timers::default();
         timers.set(NodeTimer::PathReport, now + PATH_REPORT_INTERVAL);
-        let (content_hash, content_hash_of_a7e94e9) = config.content_hashes();
 
         Self {
             now,
@@ -113,8 +114,9 @@ impl Ctx {
             generation,
             voters_hash: config.voters_hash(),
             voting: ActiveVoters::default(),
-            content_hash,
-            content_hash_of_a7e94e9,
+            content_hashes: ContentHashes::new(Arc::clone(&config)),
+            released_content_hash: None,
+            released_config: OnceLock::new(),
             config_changed_at: now,
             rng,
             timers,
@@ -123,7 +125,7 @@ impl Ctx {
             history: OperatorHistory::default(),
             counters: Counters::default(),
             changes: PendingChanges::default(),
-            item_index: ItemIndex::new(&config),
+            item_index: ItemIndex::of_model(&config),
             // The setup of the node fills in these flags afterwards.
             has_health_checks: false,
             is_federation: false,
@@ -144,14 +146,7 @@ impl Ctx {
 
     /// Returns the digest of the config that this node works with.
     pub(crate) const fn config_digest(&self) -> u32 {
-        fold_config_digest(self.voters_hash, self.content_hash)
-    }
-
-    /// Returns whether this digest from another server stands for the config that this node works
-    /// with. Release a7e94e9 has a digest of its own for some configs.
-    pub(crate) const fn is_config_digest(&self, digest: u32) -> bool {
-        digest == self.config_digest()
-            || digest == fold_config_digest(self.voters_hash, self.content_hash_of_a7e94e9)
+        fold_config_digest(self.voters_hash, self.content_hashes.summed())
     }
 
     /// Returns the time that servers have to show up after a start, before they are suspected.
@@ -274,7 +269,7 @@ impl Ctx {
 
     /// Returns whether the config lets no server have an item.
     pub(crate) fn has_no_eligible_server(&self, at: ItemRef) -> bool {
-        self.config.is_unplaceable(at.system, self.config.item_at(at))
+        self.config.is_unplaceable(at)
     }
 
     /// Returns the ids of all other servers.

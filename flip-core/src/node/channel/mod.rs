@@ -13,6 +13,7 @@
 pub(crate) mod addresses;
 pub(crate) mod admission;
 mod changes;
+pub(crate) mod config_hashes;
 pub(crate) mod ctx;
 pub(crate) mod fragmentation;
 pub(crate) mod handshake;
@@ -33,7 +34,7 @@ pub(crate) mod voting;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::config::Config;
+use crate::config::Model;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::addresses::PeerAddresses;
 use crate::node::channel::fragmentation::LongMessages;
@@ -64,7 +65,7 @@ pub(crate) struct Channel {
 }
 
 impl Channel {
-    pub(crate) fn new(seals: PacketSealer, config: &Config) -> Self {
+    pub(crate) fn new(seals: PacketSealer, config: &Model) -> Self {
         Self {
             seals,
             sessions: Sessions::default(),
@@ -85,8 +86,8 @@ impl Channel {
     pub(crate) fn reindex(
         &mut self,
         to: &IndexMap,
-        old: &Config,
-        config: &Arc<Config>,
+        old: &Model,
+        config: &Arc<Model>,
         is_heard: impl Fn(usize) -> bool,
     ) {
         let Self {
@@ -106,7 +107,7 @@ impl Channel {
 
         addresses.reindex(to, old, config, is_heard);
         *paths = PathTable::new(config, std::mem::take(paths));
-        seals.reindex(to, Arc::clone(config));
+        seals.switch_model(to, Arc::clone(config));
         sessions.reindex(to);
         keys.reindex(to);
         refused.reindex(to);

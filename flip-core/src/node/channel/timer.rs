@@ -77,8 +77,10 @@ pub(crate) enum NodeTimer {
     LinkRecovery,
     /// This node's own address has been gone for long enough to give up items.
     OwnAddress,
-    /// Run the state machine of every item, because a wait that many of them share is over.
-    StepAll,
+    /// Look for items that belong only to servers with another config.
+    Inheritance,
+    /// The items of a new system have waited long enough for their first homes.
+    FirstHome,
     /// Check whether servers and items that have left the config, but were still in use, can be
     /// dropped now.
     DropLeftovers,
@@ -135,7 +137,8 @@ impl NodeTimer {
             | Self::WarmUpEnd
             | Self::LinkRecovery
             | Self::OwnAddress
-            | Self::StepAll
+            | Self::Inheritance
+            | Self::FirstHome
             | Self::DropLeftovers
             | Self::Catalog
             | Self::Inquiry

@@ -21,7 +21,7 @@ use self::rule::LegacyVoters;
 use crate::base::quorum::majority;
 use crate::base::voter_set::{DiskId, SetId, Voter, VoterSet, names};
 use crate::catalog::FEATURE_VERSION;
-use crate::config::{Config, Server};
+use crate::config::{Model, Server};
 use crate::node::channel::ctx::Ctx;
 use crate::wire::inquiry::INQUIRY_VERSION;
 use crate::wire::voters::{VoterMessage, VoterSource};
@@ -107,7 +107,7 @@ impl ActiveVoters {
 
     /// Replaces the voters of a config by those of the set. A voter that the config does not name
     /// is added as a retired server, so that it gets no items, but this node can talk to it.
-    pub(crate) fn apply_to(&mut self, config: &mut Config) {
+    pub(crate) fn apply_to(&mut self, config: &mut Model) {
         let VoterSource::Member(set) = &self.source else { return };
         for voter in set.all_voters() {
             add_retired(config, voter);
@@ -139,7 +139,7 @@ impl ActiveVoters {
     /// voters. `wanted` is the config before `apply_to`. If that config lists the voters of the
     /// set, the result is the config's own hash. Otherwise the names of the set's voters are mixed
     /// in.
-    pub(crate) fn voters_hash(&self, wanted: &Config) -> u32 {
+    pub(crate) fn voters_hash(&self, wanted: &Model) -> u32 {
         let set = match self.set() {
             Some(set) if wanted.voters != self.current.servers => set,
             _ => return wanted.voters_hash(),
@@ -164,7 +164,7 @@ impl ActiveVoters {
 }
 
 impl VoterPositions {
-    fn new(voters: &[Voter], config: &Config, disks: &BTreeMap<usize, DiskId>) -> Self {
+    fn new(voters: &[Voter], config: &Model, disks: &BTreeMap<usize, DiskId>) -> Self {
         let mut positions = Vec::new();
         for voter in voters {
             if let Some(server) = config.servers.with_id(&voter.name) {
@@ -184,7 +184,7 @@ impl VoterPositions {
 }
 
 /// Appends a voter to the servers of a config, unless its name is there.
-fn add_retired(config: &mut Config, voter: &Voter) {
+fn add_retired(config: &mut Model, voter: &Voter) {
     if config.servers.with_id(&voter.name).is_some() {
         return;
     }
@@ -223,7 +223,7 @@ mod tests {
     fn a_server_with_a_new_disk_grants_itself_no_lease() {
         for (own, granters) in [(disk('b'), vec![0, 1, 2]), (disk('B'), vec![0, 2])] {
             let mut voting = ActiveVoters::new(Some(own), VoterSource::Member(set("abc")));
-            voting.apply_to(&mut testing::config("abc", "b"));
+            voting.apply_to(&mut testing::config("abc", "b").into());
             assert_eq!(Vec::from_iter(voting.granters.keys().copied()), granters);
             assert_eq!(voting.current.granters, granters);
             assert_eq!((voting.current.servers, voting.current.majority), (vec![0, 1, 2], 2));

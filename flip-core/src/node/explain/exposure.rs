@@ -21,6 +21,7 @@ use crate::base::id::ItemRef;
 use crate::base::limits::AUTO_VOTER_TARGET;
 use crate::base::time::Time;
 use crate::node::explain::Observer;
+use crate::node::explain::census::Census;
 use crate::node::explain::standby::StandbyObstacle;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::faults::FaultKind;
@@ -29,7 +30,7 @@ use crate::report::hint::{join_first_names, pluralize};
 use crate::report::status::{ExposureCause, ExposureStatus};
 
 /// Why an item has no standby. Items with equal reasons are reported together, in this order.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct ExposureReasons {
     cause: ExposureCause,
     /// True if there may be a standby, but no quorum would be left to give it the item.
@@ -42,14 +43,14 @@ impl Observer<'_> {
     /// Returns the items that no server could take if their holder died, grouped by the reasons.
     /// Returns none without a quorum, because that is the bigger problem. It also returns none on a
     /// server that is leaving or removed, whose view still counts its own vote.
-    pub(crate) fn exposed_items(&self, now: Time) -> Option<Vec<ExposureStatus>> {
+    pub(super) fn exposed_items(&self, census: &Census, now: Time) -> Option<Vec<ExposureStatus>> {
         let members = &self.base.members;
         if !members.has_quorum || members.is_removed() || members.leaving.is_some() {
             return None;
         }
 
-        let state = self.items.cluster_state(self.base, now);
-        let groups = self.group_unprotected_items(&state);
+        let state = self.items.cluster_state_for(self.base, census.examined(), now);
+        let groups = self.group_unprotected_items(&state, census);
         let without_standby = groups.iter().map(|(reasons, items)| self.describe_exposure(reasons, items));
 
         // The other items have a standby, but it is not certain that it could take over.
@@ -60,7 +61,8 @@ impl Observer<'_> {
             self.exposure_by_paused_checks(&already_reported),
             self.exposure_by_unheard_servers(&already_reported, now),
         ];
-        let unwatched = self.exposure_by_observe().into_iter().chain(self.exposure_by_shared_roles(now));
+        let unwatched =
+            self.exposure_by_observe(census).into_iter().chain(self.exposure_by_shared_roles(now));
         Some(unwatched.chain(without_standby).chain(uncertain.into_iter().flatten()).collect())
     }
 
@@ -69,21 +71,35 @@ impl Observer<'_> {
     fn group_unprotected_items(
         &self,
         state: &ClusterState,
+        census: &Census,
     ) -> BTreeMap<ExposureReasons, Vec<UnprotectedItem>> {
         let pending_voters = self.pending_voters();
-        let unprotected = plan::unprotected_items_given_faults(&self.base.cx.config, state, &|at, server| {
-            self.is_standby_although_unhealthy(at, server)
+        let config = &self.base.cx.config;
+        let is_harmless = |at, server| self.is_standby_although_unhealthy(at, server);
+        let mut unprotected =
+            plan::unprotected_items_given_faults(config, state, census.examined(), &is_harmless);
+        // A server that is still trying to start the item is no holder to be replaced.
+        unprotected.retain(|UnprotectedItem { item, holder, .. }| {
+            self.items.state_on(self.base, *holder, *item) == ItemState::Active
+                && self.items.external_owner(self.base, *item).is_none()
         });
+        if unprotected.is_empty() {
+            return BTreeMap::new();
+        }
 
-        let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for exposed in unprotected {
-            // A server that is still trying to start the item is no holder to be replaced.
-            let is_active = self.items.state_on(self.base, exposed.holder, exposed.item) == ItemState::Active;
-            if is_active && self.items.external_owner(self.base, exposed.item).is_none() {
-                groups.entry(self.exposure_reasons(exposed, &pending_voters)).or_default().push(exposed);
+        // What is true of an examined item is true of its whole class.
+        let reasons: Vec<_> =
+            unprotected.iter().map(|it| self.exposure_reasons(*it, &pending_voters)).collect();
+        let mut groups: BTreeMap<&ExposureReasons, Vec<_>> = BTreeMap::new();
+        for item in config.item_refs() {
+            if let Ok(found) = unprotected.binary_search_by_key(&census.representative(item), |it| it.item) {
+                groups
+                    .entry(&reasons[found])
+                    .or_default()
+                    .push(UnprotectedItem { item, ..unprotected[found] });
             }
         }
-        groups
+        groups.into_iter().map(|(reasons, items)| (reasons.clone(), items)).collect()
     }
 
     /// Classifies an item without a standby.
@@ -219,7 +235,7 @@ impl Observer<'_> {
     ) -> Option<ExposureStatus> {
         let cx = &self.base.cx;
         let mut names = Vec::new();
-        for at in cx.item_refs().filter(|at| cx.has_health_check(*at) && !already_reported.contains(at)) {
+        for at in cx.config.checked_items().filter(|at| !already_reported.contains(at)) {
             let Some(known) = state.present.items.get(&cx.item_id(at)) else { continue };
             let mut on_holders = known.holds.iter().filter_map(|holder| known.unfit.get(holder));
             if on_holders.any(|fitness| matches!(fitness, Fitness::Young | Fitness::Unproven)) {
@@ -282,10 +298,10 @@ impl Observer<'_> {
     }
 
     /// Returns the items of which `observe` cannot confirm that they work, by holder.
-    fn exposure_by_observe(&self) -> Vec<ExposureStatus> {
+    fn exposure_by_observe(&self, census: &Census) -> Vec<ExposureStatus> {
         let LowerLayers { cx, members, .. } = self.base;
         let mut groups: BTreeMap<(FaultKind, usize), Vec<&str>> = BTreeMap::new();
-        for at in cx.item_refs().filter(|at| cx.config.systems[at.system].has_script()) {
+        for &at in census.examined().iter().filter(|at| cx.config.systems[at.system].has_script()) {
             let others = self.base.other_reporters(at).filter(|server| members.view.is_up(*server));
             for server in others.chain([cx.config.me]) {
                 let fault = self.items.fault_on(self.base, server, at);

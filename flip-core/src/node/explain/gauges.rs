@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::base::event::ItemState;
-use crate::base::id::ItemId;
+use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::config::SystemKind;
 use crate::node::explain::Observer;
+use crate::node::explain::census::Census;
 use crate::node::items::base::LowerLayers;
 use crate::node::membership::cases::Case;
-use crate::report::status::{ExposureCause, ExposureStatus, MemberState};
+use crate::report::status::{ExposureCause, ExposureStatus, HealthLevel, MemberState};
 use crate::rules::view::Liveness;
 
 /// Current counts of members, items and leases, as one node sees them.
@@ -47,18 +48,43 @@ pub struct Gauges {
     pub older_connections: u32,
 }
 
+/// The gauges with the cluster's health, for the daemon's metrics.
+#[derive(Debug)]
+pub struct HealthGauges {
+    /// The counts.
+    pub gauges: Gauges,
+    /// As `Status::level`.
+    pub level: HealthLevel,
+    /// The systems whose pool's script keeps failing.
+    pub failing_pools: Vec<String>,
+}
+
 impl Observer<'_> {
-    /// Returns the gauges for these exposed items, which take much longer to find than the rest.
-    pub(crate) fn gauges(&self, exposed: &[ExposureStatus], now: Time) -> Gauges {
+    pub(crate) fn health_gauges(&self, now: Time) -> HealthGauges {
+        let census = self.census();
+        let status = self.abridged_status(&census, now);
+        HealthGauges {
+            gauges: self.gauges(&census, status.exposed.as_deref().unwrap_or_default(), now),
+            level: status.level(),
+            failing_pools: status.failing_pools().map(|(system, _)| system.to_owned()).collect(),
+        }
+    }
+
+    /// Returns the gauges without the exposed items, which take longer to find than the rest.
+    pub(crate) fn plain_gauges(&self, now: Time) -> Gauges {
+        self.gauges(&self.census(), &[], now)
+    }
+
+    fn gauges(&self, census: &Census, exposed: &[ExposureStatus], now: Time) -> Gauges {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         let servers = 0..cx.config.servers.len();
-        let ItemCensus { states, active } = self.item_census();
         let draining = gossip.draining_connections.values().flatten();
         let draining_here = draining.filter(|(server, ..)| *server == cx.own_hash());
 
         let mut gauges = Gauges {
             members: servers.clone().map(|server| self.member_state(server)).collect(),
-            items: states,
+            items: vec![BTreeMap::new(); servers.len()],
+            all_items: cx.config.item_count(),
             cases: members.cases.len(),
             ballots: members.cases.keys().map(|server| members.down_ballots(cx, *server, now).len()).sum(),
             drained: servers.filter(|server| gossip.is_drained(cx, *server)).count(),
@@ -72,46 +98,38 @@ impl Observer<'_> {
             *gauges.exposed.entry(exposed.by).or_default() += exposed.items.len();
         }
 
-        for at in cx.item_refs() {
-            gauges.all_items += 1;
-            let system = &cx.config.systems[at.system];
-            if system.trial {
-                continue;
-            }
-
-            let item = cx.item_id(at);
-            let holders = count_in_sorted(&active, item);
-            if holders == 0 && self.items.external_owner(self.base, at).is_none() {
-                gauges.unheld += 1;
-            }
-            if holders > 1 && system.kind != SystemKind::Replicate {
-                gauges.held_twice += 1;
-            }
-            if gossip.unclean_on(cx, item).is_some() {
-                gauges.unclean += 1;
-            }
+        for at in census.examined() {
+            self.count_item(*at, census.weight(*at), &mut gauges);
         }
         gauges
     }
 
-    fn item_census(&self) -> ItemCensus {
+    /// Counts an item `weight` times, by its states on this server and on those that are up.
+    fn count_item(&self, at: ItemRef, weight: usize, gauges: &mut Gauges) {
         let LowerLayers { cx, members, gossip, .. } = self.base;
-        let mut census = ItemCensus::default();
-        for server in 0..cx.config.servers.len() {
-            if server == cx.config.me {
-                census.add_server(&self.items.table.held(&cx.config));
-            } else if members.view.is_up(server)
-                && let Some(facts) = gossip.current_facts(members, server)
-            {
-                census.add_server(&facts.held);
-            } else {
-                census.add_server(&BTreeMap::new());
+        let others = self.base.other_reporters(at).filter(|server| members.view.is_up(*server));
+        let mut holders = 0;
+        for server in others.chain([cx.config.me]) {
+            let state = self.items.state_on(self.base, server, at);
+            if state != ItemState::Standby {
+                *gauges.items[server].entry(state).or_default() += weight;
             }
+            holders += usize::from(state == ItemState::Active);
         }
 
-        // The items of each server are in order, so it is fast to sort them all.
-        census.active.sort();
-        census
+        let system = &cx.config.systems[at.system];
+        if system.trial {
+            return;
+        }
+        if holders == 0 && self.items.external_owner(self.base, at).is_none() {
+            gauges.unheld += weight;
+        }
+        if holders > 1 && system.kind != SystemKind::Replicate {
+            gauges.held_twice += weight;
+        }
+        if gossip.unclean_on(cx, cx.item_id(at)).is_some() {
+            gauges.unclean += weight;
+        }
     }
 
     /// Returns for how long the state digest of some member that is up has differed from this
@@ -140,31 +158,4 @@ impl Observer<'_> {
             Liveness::Left => MemberState::Left,
         }
     }
-}
-
-/// The items on this server and on those that are up.
-#[derive(Default)]
-struct ItemCensus {
-    /// For each server, the number of items in each state.
-    states: Vec<BTreeMap<ItemState, usize>>,
-    /// The active items, sorted, once for each holder.
-    active: Vec<ItemId>,
-}
-
-impl ItemCensus {
-    fn add_server(&mut self, held: &BTreeMap<ItemId, (ItemState, Time)>) {
-        let mut counts = BTreeMap::new();
-        for (item, (state, _)) in held {
-            *counts.entry(*state).or_default() += 1;
-            if *state == ItemState::Active {
-                self.active.push(*item);
-            }
-        }
-        self.states.push(counts);
-    }
-}
-
-fn count_in_sorted(items: &[ItemId], item: ItemId) -> usize {
-    let first = items.partition_point(|other| *other < item);
-    items[first..].iter().take_while(|other| **other == item).count()
 }

@@ -3,6 +3,7 @@
 //! The queries of `Node` create an `Observer` and call one of its methods. Each module adds the
 //! methods for one kind of answer, such as `flip status`, `flip why` or `flip plan`.
 
+mod census;
 mod exposure;
 pub(crate) mod gauges;
 pub(crate) mod hints;
@@ -11,6 +12,7 @@ mod obstacles;
 pub(crate) mod partial_status;
 mod plan;
 pub(crate) mod ready;
+pub(crate) mod snapshot;
 pub(crate) mod standby;
 pub(crate) mod status;
 mod waits;

@@ -48,7 +48,7 @@ impl Observer<'_> {
 
         let mut obstacles = Vec::new();
         // These are the items with which this one must not share a server.
-        for item in placement::apart_from(items, at.item) {
+        for item in placement::conflicts_of(items, at.item) {
             if self.items.assigned_holders(self.base, ItemRef { item, ..at }).contains(&server) {
                 obstacles.push(PlacementObstacle::Apart { from: items[item].name.clone() });
             }

@@ -51,7 +51,7 @@ impl Observer<'_> {
                 ids.filter_map(|id| cx.find_item(id)).collect()
             }
             ItemSelection::InTrouble => {
-                let in_trouble = cx.item_refs().filter(|at| {
+                let in_trouble = self.items.table.with_local_state.iter().copied().filter(|at| {
                     let item = self.items.table.item(*at);
                     matches!(item.state, ItemState::Failing | ItemState::Unclean)
                         || item.hooks.error.is_some()

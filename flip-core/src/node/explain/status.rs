@@ -1,25 +1,28 @@
 //! Builds the answer to `flip status` ([`Status`]) from this node's view of its members and items.
 //!
-//! `Observer::status` only copies state into the report's types, whose fields are documented in
+//! `Observer::abridged_status` only copies state into the report's types, whose fields are documented in
 //! `report::status`. Servers are positions in the config here, and names in the report.
 
 use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
 use crate::base::id::{ItemId, ItemRef, ServerHash, ShortId};
 use crate::base::time::{Time, millis};
-use crate::config::{IsolationPolicy, System};
+use crate::config::{IsolationPolicy, ModelSystem};
 use crate::node::explain::Observer;
+use crate::node::explain::census::Census;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::faults::FaultKind;
+use crate::report::link_compat::LinkCompatState;
 use crate::report::status::{
     CaseStatus, CatalogStatus, DrainingStatus, HolderStatus, ItemStatus, MemberState, MemberStatus,
     PROBLEMS_FACT, Status,
 };
 
 impl Observer<'_> {
-    /// Returns the status. It leaves `federation`, `privileges` and `fence` empty, because the node
-    /// does not know them.
-    pub(crate) fn status(&self, now: Time) -> Status {
+    /// Returns the status with only the items that a census examines, which is enough to judge the
+    /// cluster's health. It lacks the summary and the hints. It also leaves `federation`, `privileges` and
+    /// `fence` empty, because the node does not know them.
+    pub(super) fn abridged_status(&self, census: &Census, now: Time) -> Status {
         let LowerLayers { cx, members, .. } = self.base;
         // The id of the view leaves out retired servers, which are still up but no longer in the
         // config file.
@@ -29,7 +32,7 @@ impl Observer<'_> {
 
         let (sent_datagrams, sent_bytes) = cx.channel.sent;
 
-        let mut status = Status {
+        Status {
             summary: String::new(),
             node: cx.config.my().id.clone(),
             generation: cx.generation,
@@ -38,10 +41,10 @@ impl Observer<'_> {
             live: servers.clone().filter(|server| self.member_state(*server) == MemberState::Up).count(),
             has_quorum: members.has_quorum,
             members: servers.map(|server| self.member_status(server, now)).collect(),
-            items: cx.item_refs().map(|at| self.item_status(at, now)).collect(),
+            items: census.examined().iter().map(|at| self.item_status(*at, now)).collect(),
             refused: cx.channel.refused.counts(),
             grants_in_ms: self.time_until_grants_ms(now),
-            exposed: self.exposed_items(now),
+            exposed: self.exposed_items(census, now),
             frozen: cx.config.frozen.clone(),
             federation: None,
             hints: Vec::new(),
@@ -52,13 +55,7 @@ impl Observer<'_> {
             fence: None,
             sent_datagrams,
             sent_bytes,
-        };
-
-        status.summary = status.in_one_line();
-        for hint in self.hints(now) {
-            status.add_hint(&hint);
         }
-        status
     }
 
     /// Returns the time until this voter grants leases, which it does not do for a while after its
@@ -66,7 +63,7 @@ impl Observer<'_> {
     fn time_until_grants_ms(&self, now: Time) -> Option<u64> {
         let LowerLayers { cx, leases, .. } = self.base;
         let has_claimants = cx.is_voter() && cx.config.voters.len() > 1;
-        let needed = has_claimants && cx.config.systems.iter().any(System::has_leases);
+        let needed = has_claimants && cx.config.systems.iter().any(ModelSystem::has_leases);
         let left = millis(leases.quarantine_remaining(now));
         (needed && left > 0).then_some(left)
     }
@@ -144,10 +141,10 @@ impl Observer<'_> {
             addresses: item.addresses(),
             prefer: item.prefer.map(name),
             isolated: keyword.map_or("", |(keyword, _)| keyword).to_owned(),
-            lease_ms: self.base.leases.lease_deadline(cx, at).map(|deadline| millis(deadline.since(now))),
+            lease_ms: self.lease_ms(at, now),
             unclean_on: gossip.unclean_on(cx, id).map(name),
             retired: item.retired,
-            link: cx.config.my().systems.contains(&at.system).then(|| self.items.link_state(at)),
+            link: self.link_status(at),
             checks: self.items.check_status(at, now),
             unhealthy_on: self.unhealthy_on(at).map(name).collect(),
             failure: self.items.table.failure(at, now),
@@ -164,6 +161,15 @@ impl Observer<'_> {
             trial: system.trial,
             both: system.both,
         }
+    }
+
+    /// Returns for how much longer this server has an item's lease.
+    pub(super) fn lease_ms(&self, at: ItemRef, now: Time) -> Option<u64> {
+        self.base.leases.lease_deadline(&self.base.cx, at).map(|deadline| millis(deadline.since(now)))
+    }
+
+    pub(super) fn link_status(&self, at: ItemRef) -> Option<LinkCompatState> {
+        self.base.cx.config.my().systems.contains(&at.system).then(|| self.items.link_state(at))
     }
 
     /// Returns the servers on which an item is not in standby, except for the `silent` ones, which

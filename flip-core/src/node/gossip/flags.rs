@@ -154,6 +154,11 @@ impl Gossip {
         cx.config.servers.iter().position(|server| self.flags.is_set(server.short.0, Some(item.0)))
     }
 
+    /// Returns the items that may still be on some server, though they should not.
+    pub(crate) fn unclean_items(&self) -> impl Iterator<Item = ItemId> {
+        self.flags.unclean.iter().copied().map(ItemId)
+    }
+
     /// Returns whether any item may still be on a server, though it should not.
     pub(crate) fn has_unclean_item(&self, cx: &Ctx, server: usize) -> bool {
         let short = cx.config.servers[server].short.0;

@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 
 use crate::base::id::{ItemId, ServerHash};
 use crate::base::time::Time;
-use crate::config::Config;
+use crate::config::Model;
 use crate::config::index_map::IndexMap;
 use crate::io::DrainingConnections;
 use crate::node::channel::ctx::Ctx;
@@ -66,7 +66,7 @@ impl Gossip {
     }
 
     /// Remaps positions to another config, whose items are in `index`.
-    pub(crate) fn reindex(&mut self, to: &IndexMap, config: &Config, index: &ItemIndex) {
+    pub(crate) fn reindex(&mut self, to: &IndexMap, config: &Model, index: &ItemIndex) {
         let Self {
             facts,
             flags,

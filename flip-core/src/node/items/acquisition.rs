@@ -234,7 +234,7 @@ impl Items {
             }
             AcquireBlocker::Probe(step) => self.run_holder_probe(base, at, step),
             AcquireBlocker::FirstHome { deadline } => {
-                base.cx.timers.set_earlier(NodeTimer::StepAll, deadline)
+                base.cx.timers.set_earlier(NodeTimer::FirstHome, deadline)
             }
             AcquireBlocker::OtherVersion => self.cancel_acquisition(base, at),
             AcquireBlocker::Lease => base.leases.request_lease(&mut base.cx, at),

@@ -9,7 +9,7 @@
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
-use crate::config::System;
+use crate::config::ModelSystem;
 use crate::interface::Effect;
 use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
@@ -82,7 +82,7 @@ impl Items {
 
     /// Announces all items that are here again.
     pub(crate) fn reannounce_all(&mut self, base: &LowerLayers) {
-        if base.cx.config.systems.iter().all(System::is_embedded) {
+        if base.cx.config.systems.iter().all(ModelSystem::is_embedded) {
             return;
         }
         for at in self.table.not_in_standby.clone() {

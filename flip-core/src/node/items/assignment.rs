@@ -14,7 +14,7 @@ use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::queue::sweep_interval;
-use crate::placement::HolderList;
+use crate::placement::Placement;
 
 impl Items {
     /// Computes placement now, unless the last computation was a moment ago. In that case a timer
@@ -51,11 +51,12 @@ impl Items {
             self.record_reassignments(base, system, &before);
         }
 
-        // Update the state that depends on the same inputs. The first call marks the placement
-        // without a quorum as outdated, and makes every item reconsider its state. The second
-        // schedules the check for items that are to stay away from their home (`failback.rs`). The
-        // third records how many servers pass each item's health checks.
-        self.on_reachability_changed();
+        // The causes of moves, and any item that waits, depend on the same inputs as placement.
+        for at in self.table.moving.clone() {
+            self.decide_move_cause(base, at);
+        }
+        self.invalidate_other_placements();
+        self.table.schedule_unsettled();
         self.schedule_stay_check(base);
         self.update_pass_history(base);
         #[cfg(any(test, feature = "harness"))]
@@ -64,23 +65,19 @@ impl Items {
 
     /// Returns the holders of each item of a system, chosen among the servers for which `usable` is
     /// true. It does not store them, but sets a timer if a server becomes eligible later.
-    pub(crate) fn place_over(
-        &self,
-        base: &mut LowerLayers,
-        system: usize,
-        usable: &[bool],
-    ) -> Vec<HolderList> {
-        if base.cx.config.systems[system].items.is_empty() {
-            return Vec::new();
+    pub(crate) fn place_over(&self, base: &mut LowerLayers, system: usize, usable: &[bool]) -> Placement {
+        let homes = self.table.placement(system).homes().clone();
+        if homes.item_count() == 0 {
+            return Placement::nowhere(homes);
         }
 
         let rules = self.eligibility_rules(base, system, usable, base.cx.now);
         // *Steady* placement leaves items with their present holders. It is used only if the
         // releases of all members that are up support it.
-        let placed = rules.place(base.members.uses_steady_placement(&base.cx));
+        let placed = rules.place(homes, base.members.uses_steady_placement(&base.cx));
         debug_assert!(
             base.cx.config.systems[system].kind == SystemKind::Replicate
-                || placed.iter().all(|holders| holders.len() <= 1),
+                || placed.away_items().all(|item| placed.holders(item).len() <= 1),
             "a sharded item is assigned to at most one server"
         );
 
@@ -93,17 +90,20 @@ impl Items {
 
     /// Compares the new placement of a system with the one `before`, and decides the cause of each
     /// move. For an item that is newly assigned here, it also records the previous server.
-    fn record_reassignments(&mut self, base: &LowerLayers, system: usize, before: &[HolderList]) {
+    fn record_reassignments(&mut self, base: &LowerLayers, system: usize, before: &Placement) {
         let me = base.cx.config.me;
-        for (item, previous_servers) in before.iter().enumerate() {
-            let at = ItemRef { system, item };
+        for item in self.table.placement(system).changes_since(before) {
+            let (at, previous_servers) = (ItemRef { system, item }, before.holders(item));
             self.decide_move_cause(base, at);
 
             let is_assigned = self.table.holders(at).contains(&me);
             let was_assigned = previous_servers.contains(&me);
             if is_assigned != was_assigned {
-                // The item comes or goes, so it does not wait for the next pass over all items.
+                // The item comes or goes, so it does not wait for the next sweep.
                 self.table.schedule(at);
+            }
+            if is_assigned != was_assigned || !self.can_skip_step(base, at) {
+                self.table.unsettled.insert(at);
             }
 
             if !is_assigned {

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemId;
+use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -18,6 +19,11 @@ use crate::placement::plan::{ClusterSnapshot, ClusterState, ItemCondition, Serve
 impl Items {
     /// Returns what this node knows of the cluster, as far as placement depends on it.
     pub(crate) fn cluster_state(&self, base: &LowerLayers, now: Time) -> ClusterState {
+        self.cluster_state_for(base, &Vec::from_iter(base.cx.item_refs()), now)
+    }
+
+    /// Like [`Self::cluster_state`], with the holders of only some items.
+    pub(crate) fn cluster_state_for(&self, base: &LowerLayers, items: &[ItemRef], now: Time) -> ClusterState {
         let LowerLayers { cx, members, gossip, .. } = base;
         let mut servers = Vec::new();
         let mut hold_down_ends = Vec::new();
@@ -39,18 +45,18 @@ impl Items {
             mature: hold_down_ends,
             // True if all members run a release whose placement leaves items with their holders.
             steady: members.uses_steady_placement(cx),
-            present: ClusterSnapshot { servers, items: self.item_conditions(base) },
+            present: ClusterSnapshot { servers, items: self.item_conditions(base, items) },
         }
     }
 
-    fn item_conditions(&self, base: &LowerLayers) -> BTreeMap<ItemId, ItemCondition> {
+    fn item_conditions(&self, base: &LowerLayers, selected: &[ItemRef]) -> BTreeMap<ItemId, ItemCondition> {
         let cx = &base.cx;
-        let mut items = published_conditions(base);
+        let mut items = published_conditions(base, selected);
 
         // A server that has just started counts as `Young` (warming up) for checked items, so that
         // placement waits for its first results instead of passing it over.
         for server in (0..cx.config.servers.len()).filter(|server| awaits_first_facts(base, *server)) {
-            for at in cx.item_refs().filter(|at| cx.has_health_check(*at)) {
+            for at in cx.config.checked_items() {
                 items.entry(cx.item_id(at)).or_default().unfit.insert(server, Fitness::Young);
             }
         }
@@ -59,15 +65,14 @@ impl Items {
         for (item, fitness) in self.unfit(base) {
             items.entry(item).or_default().unfit.insert(cx.config.me, fitness);
         }
-        for (item, (state, _)) in self.table.held(&cx.config) {
-            if matches!(state, ItemState::Active | ItemState::Acquiring) {
-                items.entry(item).or_default().holds.insert(cx.config.me);
+        for at in selected {
+            if matches!(self.local_state(*at), ItemState::Active | ItemState::Acquiring) {
+                items.entry(cx.item_id(*at)).or_default().holds.insert(cx.config.me);
             }
         }
 
         // An item is unclean while a failed `down` hook may have left it on a server.
-        for at in cx.item_refs() {
-            let item = cx.item_id(at);
+        for item in base.gossip.unclean_items().filter(|item| cx.find_item(*item).is_some()) {
             if base.gossip.unclean_on(cx, item).is_some() {
                 items.entry(item).or_default().unclean = true;
             }
@@ -78,25 +83,26 @@ impl Items {
 
 /// Returns the conditions of items by the published facts. Of this node's own facts, only the
 /// `Failing` items count: the caller adds the rest from the newer local state.
-fn published_conditions(base: &LowerLayers) -> BTreeMap<ItemId, ItemCondition> {
+fn published_conditions(base: &LowerLayers, selected: &[ItemRef]) -> BTreeMap<ItemId, ItemCondition> {
+    let LowerLayers { cx, members, gossip, .. } = base;
     let mut items = BTreeMap::<_, ItemCondition>::new();
-    for server in 0..base.cx.config.servers.len() {
-        let Some(published) = base.gossip.current_facts(&base.members, server) else { continue };
-        let is_peer = server != base.cx.config.me;
-
-        for (item, (state, _)) in &published.held {
-            let known = items.entry(*item).or_default();
-            if *state == ItemState::Failing {
+    for item in selected.iter().map(|at| cx.item_id(*at)) {
+        for server in gossip.facts.reporters(item) {
+            let Some((state, _)) = gossip.published_state(members, server, item) else { continue };
+            let known = items.entry(item).or_default();
+            if state == ItemState::Failing {
                 known.failing.insert(server);
-            } else if is_peer && matches!(state, ItemState::Active | ItemState::Acquiring) {
+            } else if server != cx.config.me && matches!(state, ItemState::Active | ItemState::Acquiring) {
                 known.holds.insert(server);
             }
         }
+    }
 
-        if is_peer {
-            for (item, fitness) in &published.unfit {
-                items.entry(*item).or_default().unfit.insert(server, *fitness);
-            }
+    for server in cx.others() {
+        for (item, fitness) in
+            gossip.current_facts(members, server).into_iter().flat_map(|facts| &facts.unfit)
+        {
+            items.entry(*item).or_default().unfit.insert(server, *fitness);
         }
     }
     items

@@ -46,10 +46,34 @@ impl Items {
         base.cx.now >= inheritance_start(&base.cx)
     }
 
-    /// Schedules the look at the stranded items that [`Self::may_inherit`] has put off.
-    pub(crate) fn schedule_inheritance(&self, base: &mut LowerLayers) {
+    /// Returns whether an item is stranded, and this node may begin to inherit it.
+    pub(super) fn is_stranded(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        self.may_inherit(base) && self.is_stranded_by_skew(base, at)
+    }
+
+    /// Returns the items that may be stranded, if this node may begin to inherit them.
+    pub(super) fn stranded_items(&self, base: &LowerLayers) -> Vec<ItemRef> {
+        let skewed = base.members.servers_with_other_config().filter(|_| self.may_inherit(base));
+        skewed.flat_map(|server| self.table.assigned_to(server)).collect()
+    }
+
+    /// Schedules a look for stranded items, because this node or a peer has changed its config. That
+    /// takes a pass over all items, so a large cluster first gives the change time to spread.
+    pub(crate) fn on_config_skew_changed(&mut self, base: &mut LowerLayers) {
+        if !base.cx.can_be_overloaded() {
+            self.look_for_stranded_items(base);
+        } else if !base.members.all_have_this_config() {
+            base.cx.timers.set_earlier(NodeTimer::Inheritance, base.cx.now + CONFIG_SKEW_DELAY);
+        }
+    }
+
+    /// Schedules a step of each stranded item, or another look if it is too early for that.
+    pub(crate) fn look_for_stranded_items(&mut self, base: &mut LowerLayers) {
         if !self.may_inherit(base) && !base.members.all_have_this_config() {
-            base.cx.timers.set_earlier(NodeTimer::StepAll, inheritance_start(&base.cx));
+            base.cx.timers.set_earlier(NodeTimer::Inheritance, inheritance_start(&base.cx));
+        }
+        for at in self.stranded_items(base) {
+            self.table.schedule(at);
         }
     }
 
@@ -83,7 +107,7 @@ impl Items {
         }
 
         self.place_over_same_config(base, at.system);
-        self.same_config_placement[&at.system][at.item].contains(&base.cx.config.me)
+        self.same_config_placement[&at.system].holders(at.item).contains(&base.cx.config.me)
     }
 
     /// Places a system over the servers that run this node's config, unless that result is cached.

@@ -109,21 +109,6 @@ impl Items {
         }
     }
 
-    /// Returns whether an item concerns only other servers, so that its step would do nothing. In a
-    /// config with many items, that is true of most of them.
-    pub(crate) fn can_skip_step(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        let is_monitored = base.cx.config.systems[at.system].has_script()
-            || self.health.has_checks
-            || self.external_copies.any_known
-            || self.links.is_unusable(at);
-        let may_come_here =
-            self.is_assigned_here(base, at) || (self.may_inherit(base) && self.is_stranded_by_skew(base, at));
-        let has_local_state = !self.table.slot(at).has_default_state()
-            || base.leases.has_claim_to_end(base.cx.item_index.at(at));
-
-        !is_monitored && !may_come_here && !has_local_state
-    }
-
     /// Returns whether an item may be taken: that needs a quorum, unless the config says otherwise.
     pub(crate) fn may_be_taken(&self, base: &LowerLayers, at: ItemRef) -> bool {
         base.members.has_quorum || self.may_take_without_quorum(base, at, base.cx.now)

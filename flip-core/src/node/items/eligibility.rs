@@ -115,6 +115,18 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
         self.base.gossip.unclean_on(&self.base.cx, id).is_some()
             || (!spec.trial && self.external_owners.excludes(spec.kind, server, id))
     }
+
+    fn troubled_items(&self, system: usize) -> Option<Vec<usize>> {
+        let LowerLayers { cx, gossip, .. } = self.base;
+        let ids =
+            gossip.facts.failing_items().chain(gossip.unclean_items()).chain(self.external_owners.items());
+        Some(
+            ids.filter_map(|id| cx.find_item(id))
+                .filter(|at| at.system == system)
+                .map(|at| at.item)
+                .collect(),
+        )
+    }
 }
 
 /// Returns whether another server has started, and has not published the results of its checks yet.

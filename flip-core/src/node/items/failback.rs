@@ -23,7 +23,7 @@ use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::{Failback, SystemKind};
+use crate::config::{Failback, ItemProperty, SystemKind};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -56,7 +56,7 @@ impl Items {
 
     /// Returns the items that do not return to their home by themselves.
     pub(crate) fn sticky_items(&self, base: &LowerLayers) -> impl Iterator<Item = ItemRef> {
-        base.cx.item_refs().filter(|at| self.is_sticky(base, *at))
+        base.cx.config.items_with(ItemProperty::Sticky).filter(|at| self.is_sticky(base, *at))
     }
 
     pub(crate) fn is_sticky(&self, base: &LowerLayers, at: ItemRef) -> bool {

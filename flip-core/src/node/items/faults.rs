@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
 use crate::base::id::{ItemId, ItemRef};
-use crate::config::System;
+use crate::config::ModelSystem;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 
@@ -128,7 +128,7 @@ impl Items {
 }
 
 /// Returns the markers for the faults of a system's items.
-fn markers(system: &System, mut by_kind: BTreeMap<FaultKind, Vec<ItemId>>) -> Vec<ItemId> {
+fn markers(system: &ModelSystem, mut by_kind: BTreeMap<FaultKind, Vec<ItemId>>) -> Vec<ItemId> {
     // The marker of a system applies only to its unfit items.
     let of_unfit = by_kind.iter().filter(|(kind, _)| !kind.is_of_active_item());
     let commonest = of_unfit.max_by_key(|(_, items)| items.len()).map(|(kind, _)| *kind);
@@ -170,7 +170,7 @@ fn published_fault(base: &LowerLayers, server: usize, at: ItemRef) -> Option<Fau
     Some(FaultKind::find_marker(unfit, system).unwrap_or(FaultKind::Unknown))
 }
 
-fn system_subject(system: &System) -> ItemId {
+fn system_subject(system: &ModelSystem) -> ItemId {
     // No name of an item has a line feed.
     ItemId::of(&system.name, "\nfault")
 }

@@ -174,7 +174,7 @@ impl Items {
         let items = &base.cx.config.systems[at.system].items;
         base.members.has_quorum
             && self.assigned_holders(base, at).is_empty()
-            && placement::apart_from(items, at.item)
+            && placement::conflicts_of(items, at.item)
                 .into_iter()
                 .any(|item| self.assigned_holders(base, ItemRef { item, ..at }).contains(&base.cx.config.me))
     }

@@ -29,7 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef};
 use crate::config::index_map::IndexMap;
-use crate::config::{Config, SystemKind};
+use crate::config::{Model, SystemKind};
 use crate::io::HookAction;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -59,7 +59,7 @@ impl ExternalCopies {
 
     /// After a config change, forgets the items that were removed or whose addresses changed; the
     /// driver rescans those. Returns whether an external copy on this host was forgotten.
-    pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) -> bool {
+    pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Model, new: &Model) -> bool {
         let Self { present, ever_present, maybe_elsewhere, any_known: _ } = self;
         if ever_present.is_empty() && maybe_elsewhere.is_empty() {
             return false;
@@ -88,6 +88,10 @@ impl ExternalCopyOwners {
     /// Returns whether any host has an external copy of an item.
     pub(crate) fn has(&self, id: ItemId) -> bool {
         self.0.range((id, 0)..=(id, usize::MAX)).next().is_some()
+    }
+
+    pub(crate) fn items(&self) -> impl Iterator<Item = ItemId> {
+        self.0.iter().map(|(id, _)| *id)
     }
 
     /// Returns whether placement must keep an item off a server. A *sharded* item belongs on one

@@ -20,7 +20,7 @@ use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
-use crate::config::{Config, IsolationPolicy};
+use crate::config::{IsolationPolicy, Model};
 use crate::interface::Effect;
 use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
@@ -225,9 +225,8 @@ impl Items {
 
     /// Adapts the leases to items that have become "drop" here, or have ceased to be. `old` is the
     /// config before, and `to` maps it to the present one.
-    pub(crate) fn on_isolation_policy(&mut self, base: &mut LowerLayers, old: &Config, to: &IndexMap) {
-        for before in old.item_refs() {
-            let Some(at) = to.item(before) else { continue };
+    pub(crate) fn on_isolation_policy(&mut self, base: &mut LowerLayers, old: &Model, to: &IndexMap) {
+        for (before, at) in to.modified_items() {
             let position = base.cx.item_index.at(at);
             let needed_lease = old.item_at(before).policy.isolated == IsolationPolicy::Drop;
             match (needed_lease, base.needs_lease(at)) {

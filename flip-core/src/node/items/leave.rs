@@ -29,6 +29,7 @@ impl Items {
 
         self.publish_facts(base);
         self.compute_placement(base);
+        self.table.schedule_all();
         // A leaving node stops probing the subjects of its cases.
         for server in base.cx.others() {
             base.members.drop_case(&mut base.cx, server);

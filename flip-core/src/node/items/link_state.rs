@@ -36,7 +36,7 @@ use crate::base::event::Event;
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::time::{Time, millis};
-use crate::config::Config;
+use crate::config::Model;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
@@ -249,7 +249,7 @@ impl Items {
 impl LinkFaults {
     /// Remaps positions after a config change. The fault of a redefined item is forgotten: the
     /// driver checks it again, and reports only faults. Returns whether any was forgotten.
-    pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) -> bool {
+    pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Model, new: &Model) -> bool {
         let Self { faults, systems, broken_redefinitions, notify_runs, no_arp_links } = self;
         systems.reindex(to);
         to.by_item(notify_runs);
@@ -263,6 +263,17 @@ impl LinkFaults {
         let has_dropped_fault = faults.len() < count;
         to.by_item(faults);
         has_dropped_fault
+    }
+
+    /// Returns the items of which the driver has reported something that is no fault.
+    pub(crate) fn noted_items(&self) -> impl Iterator<Item = ItemRef> {
+        self.notify_runs.keys().chain(self.no_arp_links.keys()).copied()
+    }
+
+    /// Returns whether a system, or any item of it, has a fault here.
+    pub(super) fn has_fault_in(&self, system: usize) -> bool {
+        let mut from_system = self.faults.range(ItemRef { system, item: 0 }..);
+        self.systems.get(system).is_some() || from_system.next().is_some_and(|(at, _)| at.system == system)
     }
 
     /// Handles the kernel's report about an item: a problem, or none.
@@ -302,7 +313,7 @@ impl LinkFaults {
     }
 
     /// Returns the items that have a fault, or wait for their `notify` program.
-    pub(super) fn affected_items(&self, config: &Config) -> impl Iterator<Item = ItemRef> {
+    pub(super) fn affected_items(&self, config: &Model) -> impl Iterator<Item = ItemRef> {
         let single =
             self.faults.keys().chain(self.broken_redefinitions.keys()).chain(self.notify_runs.keys());
         let of_systems = self.systems.affected().flat_map(|system| {
@@ -359,9 +370,9 @@ impl LinkFaults {
 }
 
 /// Returns whether an item is still in the config, and the driver's reports about it still apply.
-pub(super) fn do_driver_reports_still_apply(at: ItemRef, to: &IndexMap, old: &Config, new: &Config) -> bool {
+pub(super) fn do_driver_reports_still_apply(at: ItemRef, to: &IndexMap, old: &Model, new: &Model) -> bool {
     let Some(after) = to.item(at) else { return false };
     let system = &new.systems[after.system];
     let is_same_system = old.systems[at.system].is_same_for_hooks(system);
-    is_same_system && system.are_items_same_for_hooks(old.item_at(at), new.item_at(after))
+    is_same_system && system.are_specs_same_for_hooks(old.item_at(at), new.item_at(after))
 }

@@ -66,6 +66,7 @@ mod preflight;
 pub(crate) mod queue;
 pub(crate) mod retry;
 pub(crate) mod steps;
+mod sweeps;
 mod system_faults;
 pub(crate) mod table;
 #[cfg(test)]
@@ -77,7 +78,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::ItemId;
 use crate::base::time::Time;
-use crate::config::Config;
+use crate::config::Model;
 use crate::config::index_map::IndexMap;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::health::HealthChecks;
@@ -86,6 +87,7 @@ use crate::node::items::host_items::ExternalCopies;
 use crate::node::items::link_state::LinkFaults;
 use crate::node::items::table::ItemTable;
 use crate::node::items::without_quorum::ReachablePlacement;
+use crate::placement::Placement;
 
 /// Everything that this node knows about its items, and about how fit it is for them.
 #[derive(Default)]
@@ -108,7 +110,7 @@ pub(crate) struct Items {
     pub(crate) waiting_versions: BTreeSet<usize>,
     /// By system, the placement without the servers that run another config. Computed when
     /// needed.
-    pub(crate) same_config_placement: BTreeMap<usize, Vec<crate::placement::HolderList>>,
+    pub(crate) same_config_placement: BTreeMap<usize, Placement>,
     /// For each item that stays here although its home is another server, the time since which its
     /// home has been eligible for the item.
     home_eligible_since: BTreeMap<ItemId, Time>,
@@ -119,7 +121,7 @@ pub(crate) struct Items {
 
 impl Items {
     /// Returns the items of a node that has just started.
-    pub(crate) fn new(config: &Config, now: Time) -> Self {
+    pub(crate) fn new(config: &Model, now: Time) -> Self {
         Self { table: ItemTable::new(config, now), health: HealthChecks::new(config, now), ..Self::default() }
     }
 
@@ -128,7 +130,7 @@ impl Items {
     pub(crate) fn reindex(
         &mut self,
         to: &IndexMap,
-        (old, new): (&Config, &Config),
+        (old, new): (&Model, &Model),
         now: Time,
     ) -> (Vec<Option<usize>>, Vec<usize>) {
         let Self {

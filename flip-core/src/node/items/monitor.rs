@@ -181,7 +181,7 @@ impl Items {
     }
 
     /// Returns what `observe` has shown against an item that is here.
-    pub(super) fn monitor_fault(&self, base: &LowerLayers, at: ItemRef) -> Option<FaultKind> {
+    pub(crate) fn monitor_fault(&self, base: &LowerLayers, at: ItemRef) -> Option<FaultKind> {
         let item = self.table.item(at);
         // A successor may start before the `down` hook has ended, and must know why.
         if item.state == ItemState::Releasing && item.hooks.giving_up && item.monitor.was_missing {

@@ -84,6 +84,12 @@ impl Items {
             }
         };
         self.table.slot_mut(at).move_cause = cause;
+
+        if cause.is_none() && self.table.holders(at).iter().any(|it| base.cx.hash_of(*it) == holder) {
+            self.table.moving.remove(&at);
+        } else {
+            self.table.moving.insert(at);
+        }
     }
 
     /// Returns the cause that was decided, unless that only says that nothing was known against the

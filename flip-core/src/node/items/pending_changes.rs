@@ -49,11 +49,13 @@ impl Items {
         }
 
         if pending.reachability_changed {
-            self.on_reachability_changed();
+            self.invalidate_other_placements();
+            self.table.schedule_all();
         }
         if pending.peer_config_changed {
             // This caches the placement among the servers that run the same config as this node.
             self.same_config_placement.clear();
+            self.on_config_skew_changed(base);
         }
         for at in pending.step_items.into_iter().filter_map(|id| base.cx.find_item(id)) {
             self.table.schedule(at);
@@ -127,20 +129,6 @@ impl Items {
         }
     }
 
-    /// Schedules a step of the items that a server has, and of those that are assigned to it.
-    fn schedule_items_of(&mut self, base: &LowerLayers, server: usize) {
-        // Without a quorum, items with `"isolated": "take"` follow a separate placement among the
-        // reachable servers, which `schedule_assigned_to` does not look at.
-        if !base.members.has_quorum {
-            return self.table.schedule_all();
-        }
-
-        self.table.schedule_assigned_to(server);
-        for at in base.gossip.facts.of(server).held.keys().filter_map(|id| base.cx.find_item(*id)) {
-            self.table.schedule(at);
-        }
-    }
-
     /// Begins the next generation of this node after a quorum declared `generation` down. It starts
     /// with the same items, and asks the other servers what became of them.
     fn start_generation(&mut self, base: &mut LowerLayers, generation: u64) {
@@ -153,6 +141,7 @@ impl Items {
         // After being declared down, this node gets no items for a while, and others have taken its
         // items.
         self.compute_placement(base);
+        self.table.schedule_all();
         // Those servers may have released the items again, while neighbours still send to them.
         self.reannounce_all(base);
         base.members.ping_all(&mut base.cx);

@@ -13,7 +13,7 @@ use crate::base::event::{Event, ItemState};
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::time::{Time, millis};
-use crate::config::Config;
+use crate::config::Model;
 use crate::config::index_map::IndexMap;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -37,7 +37,7 @@ struct PreflightFailure {
 impl PreflightFailures {
     /// Remaps positions after a config change. The failure of a redefined item is forgotten,
     /// because the driver tests the item again. Returns whether any failure was forgotten.
-    pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) -> bool {
+    pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Model, new: &Model) -> bool {
         let count = self.0.len();
         self.0.retain(|at, _| do_driver_reports_still_apply(*at, to, old, new));
 

@@ -5,14 +5,14 @@
 //! which is called a *turn* here. An item gets a step in one of three ways:
 //!
 //! - It was scheduled singly, because something about it has changed.
-//! - A *sweep*, or round over all items, is under way. With many items, a sweep takes several
-//!   turns, and the next sweep begins only after a pause.
+//! - A *sweep*, or round over the items, is under way. It leaves out those whose step would do
+//!   nothing (`sweeps.rs`). With many items, a sweep takes several turns, and the next sweep begins
+//!   only after a pause.
 //! - It has waited for a *slot*, and one is free now. A system runs only `parallel` hooks at once,
 //!   and a limited number of announcements. Many waiting items may turn out to need no hook, so
 //!   they are spread over several turns too.
 
-use std::collections::BTreeSet;
-use std::ops::Range;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use crate::base::event::ItemState;
@@ -24,7 +24,6 @@ use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::rules::lease::ItemIndex;
 
 /// A node counts as overloaded if steps have been waiting for this long without a break.
 const MAX_BACKLOG_AGE: Duration = Duration::from_millis(500);
@@ -33,15 +32,24 @@ const MAX_BACKLOG_AGE: Duration = Duration::from_millis(500);
 /// other datagrams, so each of those has to be cheap.
 const MAX_STEPS_PER_INPUT: usize = 16;
 
+/// The items that a sweep is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Sweep {
+    /// Those that may be waiting for something.
+    Unsettled,
+    /// Also those that are at rest here.
+    All,
+}
+
 /// The items that need a step. If there are many, each turn takes only some of them.
 #[derive(Debug, Default)]
 pub(crate) struct StepQueue {
-    /// All items need a step, for a reason that is not the change of a single one.
-    is_sweep_requested: bool,
+    /// Many items need a step, for a reason that is not the change of a single one.
+    requested_sweep: Option<Sweep>,
     /// Single items that need a step.
     due: BTreeSet<ItemRef>,
-    /// The rest of a sweep, as positions in the `ItemIndex`.
-    sweep_remaining: Range<usize>,
+    /// The rest of a sweep.
+    sweep_remaining: VecDeque<ItemRef>,
     /// The next batch of a large sweep may run.
     is_next_batch_allowed: bool,
     /// Number of items that have had their step in this turn because a slot was free. Once it has
@@ -90,8 +98,14 @@ impl Items {
     /// node handles no messages during a turn, so a long one would look like a failure.
     pub(crate) fn step_due_items(&mut self, base: &mut LowerLayers) {
         if self.table.queue.is_due(base.cx.config.item_count()) {
-            let mut next =
-                self.table.queue.next_batch(&base.cx.item_index, base.members.overload_factor(&base.cx));
+            if let Some(sweep) = self.table.queue.due_sweep() {
+                #[cfg(any(test, feature = "harness"))]
+                self.check_items_at_rest(base);
+                let items = self.items_to_sweep(base, sweep);
+                self.table.queue.begin_sweep(items, base.members.overload_factor(&base.cx));
+            }
+
+            let mut next = self.table.queue.next_batch();
             if base.cx.item_index.len() > limits::MAX_SMALL_CONFIG_ITEMS {
                 next.retain(|at| !self.can_skip_step(base, *at));
             }
@@ -169,16 +183,16 @@ impl Items {
 impl StepQueue {
     pub(crate) fn new(systems: usize) -> Self {
         Self {
-            is_sweep_requested: true,
+            requested_sweep: Some(Sweep::All),
             systems: vec![SystemHookQueue::default(); systems],
             ..Self::default()
         }
     }
 
-    /// Remaps positions after a config change. All items have a step again, so none has to wait.
-    pub(crate) fn reindex(&mut self, to: &IndexMap, systems: usize) {
+    /// Remaps positions after a config change.
+    pub(crate) fn reindex(&mut self, to: &IndexMap) {
         let Self {
-            is_sweep_requested,
+            requested_sweep: _,
             due,
             sweep_remaining,
             is_next_batch_allowed: _,
@@ -186,28 +200,42 @@ impl StepQueue {
             behind_since: _,
             now: _,
             next_sweep,
-            systems: system_queues,
+            systems,
         } = self;
 
-        let before = std::mem::replace(system_queues, vec![SystemHookQueue::default(); systems]);
-        for (system, queue) in before.into_iter().enumerate() {
-            let Some(after) = to.system(system) else { continue };
-            let SystemHookQueue { running, waiting: _, announcing, waiting_to_announce: _ } = queue;
-            system_queues[after] = SystemHookQueue { running, announcing, ..SystemHookQueue::default() };
+        let mut before = std::mem::take(systems);
+        for (origin, _) in to.origins() {
+            systems.push(origin.map(|origin| std::mem::take(&mut before[origin])).unwrap_or_default());
+        }
+        *next_sweep = Time::ZERO;
+        if to.keeps_items() {
+            return;
         }
 
-        due.clear();
-        *sweep_remaining = 0..0;
-        *is_sweep_requested = true;
-        *next_sweep = Time::ZERO;
+        to.set_of_items(due);
+        *sweep_remaining = sweep_remaining.iter().filter_map(|at| to.item(*at)).collect();
+        for SystemHookQueue { running: _, waiting, announcing: _, waiting_to_announce } in systems {
+            *waiting = waiting.iter().filter_map(|(priority, at)| Some((*priority, to.item(*at)?))).collect();
+            to.set_of_items(waiting_to_announce);
+        }
     }
 
-    pub(crate) const fn schedule_all(&mut self) {
-        self.is_sweep_requested = true;
+    pub(crate) fn schedule_sweep(&mut self, sweep: Sweep) {
+        self.requested_sweep = self.requested_sweep.max(Some(sweep));
     }
 
     pub(crate) fn schedule(&mut self, at: ItemRef) {
         self.due.insert(at);
+    }
+
+    #[cfg(any(test, feature = "harness"))]
+    pub(crate) fn has_full_sweep_ahead(&self) -> bool {
+        self.requested_sweep == Some(Sweep::All)
+    }
+
+    #[cfg(any(test, feature = "harness"))]
+    pub(crate) fn is_scheduled(&self, at: ItemRef) -> bool {
+        self.due.contains(&at) || self.sweep_remaining.contains(&at)
     }
 
     pub(crate) const fn begin_turn(&mut self, now: Time) {
@@ -218,12 +246,12 @@ impl StepQueue {
     }
 
     fn is_sweep_due(&self) -> bool {
-        self.is_sweep_requested && self.now >= self.next_sweep
+        self.requested_sweep.is_some() && self.now >= self.next_sweep
     }
 
     /// Returns when the sweep begins that waits for the end of a pause.
     fn postponed_sweep_start(&self) -> Option<Time> {
-        (self.is_sweep_requested && self.now < self.next_sweep).then_some(self.next_sweep)
+        (self.requested_sweep.is_some() && self.now < self.next_sweep).then_some(self.next_sweep)
     }
 
     /// Allows the next batch of a large sweep, and of the waiting items.
@@ -256,25 +284,31 @@ impl StepQueue {
         self.sweep_remaining.is_empty() && self.postponed_sweep_start().is_none()
     }
 
-    /// Returns the items that have their step in this turn. `all` are the items of the config.
-    /// `overload_factor` lengthens the pause between sweeps in an overloaded cluster, and is
-    /// otherwise 1.
-    fn next_batch(&mut self, all: &ItemIndex, overload_factor: u32) -> Vec<ItemRef> {
-        self.is_next_batch_allowed = false;
-        if self.is_sweep_due() && self.sweep_remaining.is_empty() {
-            self.is_sweep_requested = false;
-            self.sweep_remaining = 0..all.len();
-            self.next_sweep = self.now + sweep_interval(self.sweep_remaining.len()) * overload_factor;
+    /// Returns the sweep that is to begin now.
+    fn due_sweep(&self) -> Option<Sweep> {
+        self.requested_sweep.filter(|_| self.is_sweep_due() && self.sweep_remaining.is_empty())
+    }
 
-            // A sweep that fits into this turn covers the singly scheduled and the waiting items.
-            // In a longer sweep they stay queued, so that they need not wait for its end.
-            if self.sweep_remaining.len() <= limits::MAX_ITEMS_PER_TURN {
-                self.due.clear();
-                for queue in &mut self.systems {
-                    queue.waiting.clear();
-                }
+    /// Begins a sweep over these items, which are in ascending order. `overload_factor` lengthens the
+    /// pause between sweeps in an overloaded cluster, and is otherwise 1.
+    fn begin_sweep(&mut self, items: Vec<ItemRef>, overload_factor: u32) {
+        self.requested_sweep = None;
+        self.next_sweep = self.now + sweep_interval(items.len()) * overload_factor;
+
+        // A sweep that fits into this turn covers those of its items that are scheduled or waiting.
+        // In a longer sweep they stay queued, so that they need not wait for its end.
+        if items.len() <= limits::MAX_ITEMS_PER_TURN {
+            self.due.retain(|at| items.binary_search(at).is_err());
+            for queue in &mut self.systems {
+                queue.waiting.retain(|(_, at)| items.binary_search(at).is_err());
             }
         }
+        self.sweep_remaining = items.into();
+    }
+
+    /// Returns the items that have their step in this turn.
+    fn next_batch(&mut self) -> Vec<ItemRef> {
+        self.is_next_batch_allowed = false;
 
         let mut next = Vec::new();
         while next.len() < limits::MAX_ITEMS_PER_TURN
@@ -282,7 +316,8 @@ impl StepQueue {
         {
             next.push(at);
         }
-        next.extend(self.sweep_remaining.by_ref().take(limits::MAX_ITEMS_PER_TURN).map(|at| all.item(at)));
+        let swept = self.sweep_remaining.len().min(limits::MAX_ITEMS_PER_TURN);
+        next.extend(self.sweep_remaining.drain(..swept));
         next
     }
 
@@ -375,11 +410,12 @@ mod tests {
     use crate::testing;
     use crate::testing::cluster::{MS, TestCluster};
 
-    fn index_of(items: usize) -> ItemIndex {
-        let mut config = testing::config("a", "a");
-        config.systems.truncate(1);
-        config.systems[0].items = testing::items(items);
-        ItemIndex::new(&config)
+    /// Returns the next batch of a queue whose sweeps are over so many items.
+    fn next_batch(queue: &mut StepQueue, items: usize) -> Vec<ItemRef> {
+        if queue.due_sweep().is_some() {
+            queue.begin_sweep((0..items).map(|item| ItemRef { system: 0, item }).collect(), 1);
+        }
+        queue.next_batch()
     }
 
     #[test]
@@ -413,30 +449,29 @@ mod tests {
     fn many_items_are_stepped_in_batches() {
         let many = 2 * limits::MAX_ITEMS_PER_TURN + 1;
         let all = || (0..many).map(|item| ItemRef { system: 0, item });
-        let index = index_of(many);
         let mut queue = StepQueue::new(1);
         assert!(!queue.is_due(many), "others have their turn first");
         queue.allow_next_batch();
         assert!(queue.is_due(many));
-        let mut stepped = queue.next_batch(&index, 1);
+        let mut stepped = next_batch(&mut queue, many);
         assert!(stepped.len() == limits::MAX_ITEMS_PER_TURN && !queue.is_sweep_done() && !queue.is_due(many));
         // An item that changes meanwhile does not wait for the others. A new round over all items
         // begins after this one.
         queue.schedule(stepped[0]);
-        queue.schedule_all();
+        queue.schedule_sweep(Sweep::All);
         queue.allow_next_batch();
-        let next = queue.next_batch(&index, 1);
+        let next = next_batch(&mut queue, many);
         assert_eq!(next[0], stepped[0]);
         stepped.extend(&next[1..]);
         queue.allow_next_batch();
-        stepped.extend(queue.next_batch(&index, 1));
+        stepped.extend(next_batch(&mut queue, many));
         assert!(stepped.into_iter().eq(all()) && !queue.is_due(many));
         assert_eq!(queue.postponed_sweep_start(), Some(Time::ZERO + sweep_interval(many)));
         queue.begin_turn(Time::ZERO + sweep_interval(many));
         let last = ItemRef { system: 0, item: many - 1 };
         queue.schedule(last);
         queue.allow_next_batch();
-        let next = queue.next_batch(&index, 1);
+        let next = next_batch(&mut queue, many);
         assert!(next[0] == last && next.len() == 1 + limits::MAX_ITEMS_PER_TURN);
     }
 
@@ -444,7 +479,7 @@ mod tests {
     fn few_items_are_stepped_at_once() {
         let mut queue = StepQueue::new(1);
         assert!(queue.is_due(0), "even if there are none");
-        assert_eq!(queue.next_batch(&index_of(0), 1), []);
+        assert_eq!(next_batch(&mut queue, 0), []);
         assert!(queue.is_sweep_done() && !queue.is_due(0));
     }
 }

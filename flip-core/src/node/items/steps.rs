@@ -3,7 +3,7 @@
 //!
 //! A *step* is one pass of an item's state machine: `demand.rs` says what is wanted, and
 //! `actions.rs` acts on it, usually by starting a hook. `queue.rs` knows which items need a step. A
-//! *sweep* gives every item a step, and with many items it is spread over several inputs.
+//! *sweep* gives many items a step, and with many items it is spread over several inputs.
 
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
@@ -36,9 +36,6 @@ impl Items {
                 // that this node can reach.
                 self.place_over_reachable(base);
                 self.step_due_items(base);
-                // This sets a timer if it is still too early to take items in the place of servers
-                // with another config (`config_skew.rs`).
-                self.schedule_inheritance(base);
                 // The start is over once a sweep has ended while there was a quorum.
                 self.table.is_startup_done |= base.members.has_quorum && self.table.queue.is_sweep_done();
             }
@@ -59,13 +56,23 @@ impl Items {
 
     /// Takes the next step of an item: starts a hook, changes its state, or lets it wait.
     pub(crate) fn step(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        let demand = self.try_step(base, at);
+        if demand.is_some_and(|demand| self.is_at_rest(base, at, demand)) {
+            self.table.unsettled.remove(&at);
+        } else {
+            self.table.unsettled.insert(at);
+        }
+    }
+
+    /// Returns the demand on which the item has acted; none if it has to wait.
+    fn try_step(&mut self, base: &mut LowerLayers, at: ItemRef) -> Option<ItemDemand> {
         // These two come first, because they also apply while a hook runs or the item pauses. The
         // first shortens the pause of a failed item that no other server can take. The second asks
         // the item's script periodically whether the item is still here.
         self.shorten_cool_down(base, at);
         self.observe_if_due(base, at);
         if self.table.item(at).hooks.running.is_some() {
-            return;
+            return None;
         }
 
         // An `alive` hook that has asked to be called again later has paused the item. That pause
@@ -73,14 +80,14 @@ impl Items {
         self.cancel_deferred_alive(base, at);
         if let Some(end) = self.pause_end(base, at) {
             base.cx.timers.set_earlier(NodeTimer::Item(at), end);
-            return;
+            return None;
         }
         // A system runs only a few hooks at once (`parallel`). An item whose lease has ended cannot
         // wait.
         if !self.has_free_hook_slot(base, at.system) && !self.is_here_without_lease(base, at, base.cx.now) {
             let priority = HookPriority::of(self.table.item(at).state);
             self.table.queue.wait_for_slot(at, priority);
-            return;
+            return None;
         }
 
         // Health checks can keep an item from this server. If no other server can hold the item,
@@ -101,6 +108,7 @@ impl Items {
             item.holding.awaits_successor_since.take_if(|_| demand != ItemDemand::AwaitsSuccessor);
         }
         self.run_next_action(base, at, demand);
+        Some(demand)
     }
 
     /// Returns the end of the pause before an item's next hook; none if it need not wait.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::base::event::Event;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
-use crate::config::Config;
+use crate::config::Model;
 use crate::config::index_map::{IndexMap, rekey};
 use crate::interface::SystemFault;
 use crate::node::items::Items;
@@ -107,7 +107,7 @@ impl SystemFaults {
         systems
     }
 
-    fn present_fault(&self, config: &Config, system: usize) -> Option<SystemFault> {
+    fn present_fault(&self, config: &Model, system: usize) -> Option<SystemFault> {
         if !config.takes_part(config.me, system) {
             return None;
         }
@@ -169,7 +169,7 @@ mod tests {
             assert_eq!(status.items[0].unusable.as_ref().expect("it says why").why, "no handler");
 
             // A new config does not end it.
-            let config = Config::clone(cluster.nodes[0].config());
+            let config = cluster.nodes[0].config().clone();
             cluster.adopt(0, config);
             cluster.run(MATURE * 2);
             assert_eq!(cluster.holders(), [1]);

@@ -6,21 +6,20 @@
 //! it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::time::Time;
 use crate::catalog::balance::awaits_first_round;
-use crate::config::Config;
+use crate::config::Model;
 use crate::config::index_map::IndexMap;
 use crate::io::HookAction;
 use crate::node::items::holder_probe::ProbeResponder;
 use crate::node::items::local_item::LocalItem;
 use crate::node::items::post::PendingPostHooks;
-use crate::node::items::queue::StepQueue;
-use crate::placement::{self, HolderList};
+use crate::node::items::queue::{StepQueue, Sweep};
+use crate::placement::{Homes, Placement};
 
 /// All items of the config as this node knows them.
 #[derive(Debug, Default)]
@@ -32,18 +31,21 @@ pub(crate) struct ItemTable {
     pub(crate) items: Vec<Vec<ItemSlot>>,
     /// The default state, which `item` returns for each item that has no `LocalItem` of its own.
     default_item: LocalItem,
-    /// By system, then by item: the servers to which placement assigns the item.
-    pub(crate) placement: Vec<Vec<HolderList>>,
-    /// The reverse of `placement`: the items of each server. Computed when needed.
-    assignments: OnceLock<Vec<Vec<ItemRef>>>,
+    /// The items that have a `LocalItem` of their own.
+    pub(crate) with_local_state: BTreeSet<ItemRef>,
+    /// The items that may be waiting for something. All others were at rest after their last
+    /// step (`Items::is_at_rest`).
+    pub(crate) unsettled: BTreeSet<ItemRef>,
+    /// The items that leave their last holder, or have a cause to.
+    pub(crate) moving: BTreeSet<ItemRef>,
+    /// By system: the servers to which placement assigns the items.
+    placement: Vec<Placement>,
     /// The earliest time at which placement is computed again, unless that is urgent.
     pub(crate) next_placement: Time,
     /// True if placement was computed during the present input.
     pub(crate) has_new_placement: bool,
     /// The items that are not in standby here.
     pub(crate) not_in_standby: BTreeSet<ItemRef>,
-    /// By system, then by item: its home.
-    homes: Vec<Vec<usize>>,
     /// By system: true until a voter has first written the homes of its items to the config.
     pub(crate) awaits_homes: Vec<bool>,
     /// The running hooks of items, by id.
@@ -108,11 +110,16 @@ impl ItemSlot {
 
 impl ItemTable {
     /// Returns the table for a config, with no item here.
-    pub(crate) fn new(config: &Config, now: Time) -> Self {
+    pub(crate) fn new(config: &Model, now: Time) -> Self {
         Self {
-            items: slots_for(config, || ItemSlot::new(now)),
-            placement: empty_placement(config),
-            homes: (0..config.systems.len()).map(|system| placement::homes(config, system)).collect(),
+            items: config
+                .systems
+                .iter()
+                .map(|spec| spec.items.iter().map(|_| ItemSlot::new(now)).collect())
+                .collect(),
+            placement: (0..config.systems.len())
+                .map(|system| Placement::nowhere(Homes::new(config, system)))
+                .collect(),
             awaits_homes: config.systems.iter().map(awaits_first_round).collect(),
             next_hook_id: 1,
             post_hooks: PendingPostHooks::new(config.systems.len()),
@@ -122,18 +129,19 @@ impl ItemTable {
         }
     }
 
-    /// Remaps positions after a config change. Placement has to be computed again; running hooks
-    /// continue.
-    pub(crate) fn reindex(&mut self, to: &IndexMap, config: &Config, now: Time) {
+    /// Follows a change of the config. The items stay assigned as they were until placement is
+    /// computed again, and running hooks continue.
+    pub(crate) fn reindex(&mut self, to: &IndexMap, config: &Model, now: Time) {
         let Self {
             items,
             default_item: _,
+            with_local_state,
+            unsettled,
+            moving,
             placement,
-            assignments,
             next_placement: _,
             has_new_placement: _,
             not_in_standby,
-            homes,
             awaits_homes,
             hooks,
             next_hook_id: _,
@@ -152,19 +160,25 @@ impl ItemTable {
             member_batch: _,
         } = self;
 
-        if !to.keeps_items() {
-            *items = reindex_items(std::mem::take(items), to, config, now);
-            *not_in_standby = not_in_standby.iter().filter_map(|at| to.item(*at)).collect();
+        to.rows_of_items(items, |_| ItemSlot::new(now));
+        for set in [&mut *with_local_state, unsettled, moving, not_in_standby] {
+            to.set_of_items(set);
         }
         if !to.keeps_servers() {
-            for item in items.iter_mut().flatten().filter_map(|slot| slot.local.as_mut()) {
-                item.reindex(to);
+            for at in with_local_state.iter() {
+                items[at.system][at.item].local.iter_mut().for_each(|item| item.reindex(to));
             }
         }
 
-        assignments.take();
-        *placement = empty_placement(config);
-        *homes = (0..config.systems.len()).map(|system| placement::homes(config, system)).collect();
+        let former = std::mem::take(placement);
+        for (system, (origin, changes)) in to.origins().enumerate() {
+            let homes = Homes::new(config, system);
+            let new_server = (!to.keeps_servers()).then_some(|server| to.server(server));
+            placement.push(match origin {
+                Some(origin) => former[origin].carried_over(homes, changes, new_server),
+                None => Placement::nowhere(homes),
+            });
+        }
         *awaits_homes = config.systems.iter().map(awaits_first_round).collect();
 
         debug_assert!(
@@ -175,7 +189,7 @@ impl ItemTable {
         *hooks = running.filter_map(|(id, (at, action))| Some((id, (to.item(at)?, action)))).collect();
 
         post_hooks.reindex(to, config.systems.len());
-        queue.reindex(to, config.systems.len());
+        queue.reindex(to);
     }
 
     /// Returns whether an item is in standby here, and no hook runs on it.
@@ -203,14 +217,14 @@ impl ItemTable {
     /// Records a change in which items this node is fit to hold (by health checks or links). Its
     /// facts are published again, and placement is computed again.
     pub(crate) fn mark_fitness_changed(&mut self) {
-        self.queue.schedule_all();
+        self.schedule_all();
         self.facts_dirty = true;
         self.own_change_affects_placement = true;
     }
 
     /// Schedules a step of every item.
-    pub(crate) const fn schedule_all(&mut self) {
-        self.queue.schedule_all();
+    pub(crate) fn schedule_all(&mut self) {
+        self.queue.schedule_sweep(Sweep::All);
     }
 
     /// Schedules a step of an item.
@@ -218,30 +232,38 @@ impl ItemTable {
         self.queue.schedule(at);
     }
 
-    /// Schedules a step of the items that placement assigns to a server.
-    pub(crate) fn schedule_assigned_to(&mut self, server: usize) {
-        let assignments = self.assignments.get_or_init(|| items_by_server(&self.placement));
-        for at in assignments.get(server).into_iter().flatten() {
-            self.queue.schedule(*at);
-        }
+    /// Schedules a step of the items that may be waiting for something.
+    pub(crate) fn schedule_unsettled(&mut self) {
+        self.queue.schedule_sweep(Sweep::Unsettled);
+    }
+
+    /// Returns the items that placement assigns to a server. That takes a pass over all items.
+    pub(crate) fn assigned_to(&self, server: usize) -> impl Iterator<Item = ItemRef> {
+        let systems = self.placement.iter().enumerate();
+        systems.flat_map(move |(system, placed)| {
+            placed.items_of(server).map(move |item| ItemRef { system, item })
+        })
+    }
+
+    pub(crate) fn placement(&self, system: usize) -> &Placement {
+        &self.placement[system]
     }
 
     /// Stores the placement of a system, and returns the one before.
-    pub(crate) fn replace_placement(&mut self, system: usize, placed: Vec<HolderList>) -> Vec<HolderList> {
-        self.assignments.take();
+    pub(crate) fn replace_placement(&mut self, system: usize, placed: Placement) -> Placement {
         self.has_new_placement = true;
         std::mem::replace(&mut self.placement[system], placed)
     }
 
     /// Returns the items that are not in standby here, with their states and when these began.
-    pub(crate) fn held(&self, config: &Config) -> BTreeMap<ItemId, (ItemState, Time)> {
+    pub(crate) fn held(&self, config: &Model) -> BTreeMap<ItemId, (ItemState, Time)> {
         let items = self.not_in_standby.iter();
         items.map(|at| (config.item_at(*at).id, (self.item(*at).state, self.item(*at).since))).collect()
     }
 
-    /// Returns the states of all items of the config here.
+    /// Returns the states of the items that are not in standby here.
     pub(crate) fn states(&self) -> impl Iterator<Item = ItemState> {
-        self.items.iter().flatten().map(|slot| slot.state().0)
+        self.not_in_standby.iter().map(|at| self.item(*at).state)
     }
 
     /// Returns whether placement is current, and the items that `is_relevant` selects are at rest:
@@ -269,12 +291,12 @@ impl ItemTable {
 
     /// Returns the servers to which placement assigns an item.
     pub(crate) fn holders(&self, at: ItemRef) -> &[usize] {
-        &self.placement[at.system][at.item]
+        self.placement[at.system].holders(at.item)
     }
 
     /// Returns where an item belongs when all servers are up.
     pub(crate) fn home(&self, at: ItemRef) -> Option<usize> {
-        self.homes[at.system].get(at.item).copied()
+        self.placement[at.system].homes().of(at.item)
     }
 
     /// Returns the local state of an item. Unlike `item_mut`, it never allocates.
@@ -297,8 +319,11 @@ impl ItemTable {
     }
 
     pub(crate) fn item_mut(&mut self, at: ItemRef) -> &mut LocalItem {
-        let ItemSlot { local, known_since, .. } = self.slot_mut(at);
-        local.get_or_insert_with(|| Box::new(LocalItem::new(*known_since)))
+        let ItemSlot { local, known_since, .. } = &mut self.items[at.system][at.item];
+        local.get_or_insert_with(|| {
+            self.with_local_state.insert(at);
+            Box::new(LocalItem::new(*known_since))
+        })
     }
 
     /// Notes when a running `alive` hook wants its next call.
@@ -312,45 +337,4 @@ impl ItemTable {
     pub(crate) fn responder(&self, at: ItemRef) -> Option<ProbeResponder> {
         self.item(at).acquisition.holder_probe?.responder
     }
-}
-
-/// Returns a new slot for each item, by system.
-fn slots_for(config: &Config, new: impl Fn() -> ItemSlot) -> Vec<Vec<ItemSlot>> {
-    config.systems.iter().map(|system| system.items.iter().map(|_| new()).collect()).collect()
-}
-
-fn empty_placement(config: &Config) -> Vec<Vec<HolderList>> {
-    config.systems.iter().map(|system| vec![HolderList::new(); system.items.len()]).collect()
-}
-
-/// Moves the items to their positions in a new config, and adds those that are new.
-fn reindex_items(
-    before: Vec<Vec<ItemSlot>>,
-    to: &IndexMap,
-    config: &Config,
-    now: Time,
-) -> Vec<Vec<ItemSlot>> {
-    let mut items = slots_for(config, || ItemSlot::new(now));
-
-    for (system, row) in before.into_iter().enumerate() {
-        for (item, known) in row.into_iter().enumerate() {
-            if let Some(at) = to.item(ItemRef { system, item }) {
-                items[at.system][at.item] = known;
-            }
-        }
-    }
-    items
-}
-
-fn items_by_server(placement: &[Vec<HolderList>]) -> Vec<Vec<ItemRef>> {
-    let mut by_server: Vec<Vec<ItemRef>> = Vec::new();
-    for (system, placed) in placement.iter().enumerate() {
-        for (item, holders) in placed.iter().enumerate() {
-            for &server in holders {
-                by_server.resize(by_server.len().max(server + 1), Vec::new());
-                by_server[server].push(ItemRef { system, item });
-            }
-        }
-    }
-    by_server
 }

@@ -7,10 +7,10 @@
 
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
-use crate::config::IsolationPolicy;
+use crate::config::{IsolationPolicy, ItemProperty};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::placement::HolderList;
+use crate::placement::Placement;
 
 /// The placement over the reachable servers. It counts only while there is no quorum.
 #[derive(Debug, Default)]
@@ -18,9 +18,8 @@ pub(crate) struct ReachablePlacement {
     /// Whether each server was reachable when `placement` was computed. It is empty while there is
     /// a quorum, so that the next loss of the quorum always leads to a new computation.
     servers: Vec<bool>,
-    /// The assigned servers, by system and then by item. A system without a "take" item has an
-    /// empty list.
-    placement: Vec<Vec<HolderList>>,
+    /// By system; none for one without a "take" item.
+    placement: Vec<Option<Placement>>,
     /// True if the placement has to be computed again even if the same servers are reachable.
     is_outdated: bool,
 }
@@ -32,8 +31,8 @@ impl ReachablePlacement {
     }
 
     /// Returns the servers to which an item is assigned; none if its system was not placed.
-    pub(super) fn holders(&self, at: ItemRef) -> Option<&HolderList> {
-        self.placement.get(at.system)?.get(at.item)
+    pub(super) fn holders(&self, at: ItemRef) -> Option<&[usize]> {
+        Some(self.placement.get(at.system)?.as_ref()?.holders(at.item))
     }
 }
 
@@ -56,21 +55,18 @@ impl Items {
 
         self.reachable.placement.clear();
         for system in 0..base.cx.config.systems.len() {
-            let items = &base.cx.config.systems[system].items;
-            let is_needed = items.iter().any(|item| item.policy.isolated == IsolationPolicy::Take);
-            let placed = if is_needed { self.place_over(base, system, &reachable) } else { Vec::new() };
+            let is_needed = base.cx.config.systems[system].items.has_any(ItemProperty::TakenWithoutQuorum);
+            let placed = is_needed.then(|| self.place_over(base, system, &reachable));
             self.reachable.placement.push(placed);
         }
         self.reachable.servers = reachable;
     }
 
-    /// Marks the cached placements as outdated, and has every item examined again, because the
-    /// reachable servers may have changed.
-    pub(crate) fn on_reachability_changed(&mut self) {
+    /// Marks the placements beside the main one as outdated.
+    pub(crate) fn invalidate_other_placements(&mut self) {
         // This second cache has the placement over the servers that run this node's config.
         self.same_config_placement.clear();
         self.reachable.is_outdated = true;
-        self.table.schedule_all();
     }
 
     /// Returns whether an item may be taken without a quorum. A node that has just started first

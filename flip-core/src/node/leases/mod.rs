@@ -38,7 +38,7 @@ use std::time::Duration;
 use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::time::Time;
 use crate::base::{limits, quorum};
-use crate::config::{Config, ReleaseMechanism};
+use crate::config::{Model, ReleaseMechanism};
 use crate::node::leases::addresses::LeasedAddresses;
 use crate::node::leases::busy::Backlog;
 use crate::node::leases::length::LeaseConditions;
@@ -144,7 +144,7 @@ pub(crate) struct NodeLeases {
 
 impl NodeLeases {
     /// Returns the leases of a node that has just started. `session` is a new random number.
-    pub(crate) fn new(config: &Config, session: u64, now: Time) -> Self {
+    pub(crate) fn new(config: &Model, session: u64, now: Time) -> Self {
         let items = config.item_count();
         let lease = LeaseConditions::default().lease(config);
         Self {
@@ -294,16 +294,16 @@ pub(crate) enum KernelLifetime {
 }
 
 /// Returns how many grants a lease needs.
-fn lease_quorum(config: &Config) -> usize {
+fn lease_quorum(config: &Model) -> usize {
     config.quorum.max(quorum::majority(config.voters.len()))
 }
 
-fn has_hook_leases(config: &Config) -> bool {
+fn has_hook_leases(config: &Model) -> bool {
     config.systems.iter().any(|system| system.release == ReleaseMechanism::Hook && system.has_leases())
 }
 
 /// Returns whether some item needs a lease or has an address with a lifetime.
-fn uses_leases_or_lifetimes(config: &Config) -> bool {
+fn uses_leases_or_lifetimes(config: &Model) -> bool {
     config.systems.iter().any(|system| {
         // `orphan` is the time for which the kernel keeps an address after the daemon has died.
         let has_lifetimes =

@@ -1,24 +1,39 @@
-//! Carries the state of the leases over to a new config, in which items and servers may have other
-//! positions. `IndexMap` translates the old positions to the new ones.
-//!
-//! Both roles of a node, `holder` and `voter`, keep tables by the position of an item in the
-//! `ItemIndex`, which numbers the items of all systems.
+//! Carries the state of the leases over to a new config. Servers may have other positions there,
+//! which `IndexMap` translates. Items are known by their slots in the `ItemIndex`, which do not move.
 
+use crate::base::id::ItemId;
 use crate::base::limits;
-use crate::config::Config;
-use crate::config::index_map::{IndexMap, rekey};
+use crate::config::Model;
+use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::Ctx;
 use crate::node::leases::{NodeLeases, heartbeat, lease_quorum, uses_leases_or_lifetimes};
-use crate::rules::lease::ItemIndex;
 
 impl NodeLeases {
-    /// Remaps positions after a config change. The new config must still have every item that is
-    /// claimed here or promised to a server. `cx` has that config.
-    pub(crate) fn reindex(&mut self, cx: &Ctx, to: &IndexMap, old_config: &Config, old: &ItemIndex) {
-        let (config, new, granters) = (&*cx.config, &cx.item_index, cx.lease_granters());
-        let items = new.len();
-        let new_position =
-            |before: usize| if to.keeps_items() { Some(before) } else { new.find(old.id(before)) };
+    /// Empties the slots of items that the config no longer has. None of them may be claimed here, or
+    /// promised to a server.
+    pub(crate) fn forget_items(&mut self, vacated: &[(usize, ItemId)]) {
+        for &(slot, id) in vacated {
+            debug_assert!(!self.is_claimed(slot), "a claimed item must stay in the config");
+            self.voter.forget_item(slot, id);
+            self.holder.give_up(slot, id);
+            self.shared.remove(slot);
+            self.tokens.0.remove(&slot);
+            self.pending_claims.remove(&slot);
+            self.kernel_lifetimes.remove(&slot);
+            self.reported_as_held.remove(&slot);
+            self.first_lease_deadlines.remove(&slot);
+        }
+
+        // The counter keeps the last accepted token of each item. Dropping all is safe, because it then
+        // accepts only tokens above all known ones.
+        if !vacated.is_empty() {
+            self.token_counter.forget_items();
+        }
+    }
+
+    /// Remaps the positions of servers after a change to the config in `cx`.
+    pub(crate) fn reindex(&mut self, cx: &Ctx, to: &IndexMap, old_config: &Model) {
+        let (config, granters) = (&*cx.config, cx.lease_granters());
         let lease = self.conditions.lease(config);
         // The shared deadline outlasts a change of an agreed set of voters (`keep_deadlines`), but
         // not one of the voters that a config lists.
@@ -29,7 +44,7 @@ impl NodeLeases {
         }
 
         // The pattern names every field, so that a new one cannot be overlooked here. The fields
-        // with `_` need no translation.
+        // with `_` need no translation. One with slots belongs into `forget_items`.
         let Self {
             voter,
             longest_promise: _,
@@ -40,7 +55,7 @@ impl NodeLeases {
             clock_drift,
             holder,
             shared,
-            pending_claims,
+            pending_claims: _,
             claim_window: _,
             next_claim: _,
             renewals,
@@ -48,9 +63,9 @@ impl NodeLeases {
             voters_to_resync,
             heartbeats_expected,
             pending_releases: _,
-            kernel_lifetimes,
-            reported_as_held,
-            first_lease_deadlines,
+            kernel_lifetimes: _,
+            reported_as_held: _,
+            first_lease_deadlines: _,
             next_expiry: _,
             refreshes,
             next_refresh_id: _,
@@ -66,42 +81,25 @@ impl NodeLeases {
             last_membership: _,
             disks_changed_at: _,
             tokens,
-            token_counter,
+            token_counter: _,
             deferred_votes: _,
         } = self;
 
         // This set only caches which systems have passed the check in `versions`, so it is dropped,
         // and the next claim repeats the check.
         promised_versions.clear();
-        if !to.keeps_items() {
-            rekey(&mut tokens.0, new_position);
-            // The counter keeps the last accepted token of each item, and some items may be gone
-            // now. Dropping all is safe, because it then accepts only tokens above all known ones.
-            token_counter.forget_items();
-            shared.reindex_items(new_position);
-            rekey(pending_claims, new_position);
-            rekey(kernel_lifetimes, new_position);
-            *reported_as_held =
-                std::mem::take(reported_as_held).into_iter().filter_map(new_position).collect();
-            rekey(first_lease_deadlines, new_position);
-        }
         if !to.keeps_servers() {
             // Each claim has a fencing token, with the votes for that token by the voter's
             // position.
             for token in tokens.0.values_mut().filter(|token| !token.votes.is_empty()) {
                 to.by_server(&mut token.votes);
             }
-        }
-
-        if !to.keeps_items() || !to.keeps_servers() {
-            voter.reindex(to, (items, &new_position), |before| old.id(before));
+            voter.reindex_servers(to, |slot| cx.item_index.id(slot));
         }
         clock_drift.reindex(to);
 
-        let claims = holder.count();
         let voters = ((&config.voters[..], &granters[..]), lease_quorum(config));
-        holder.reindex(to, (items, &new_position), voters, lease, cx.now);
-        debug_assert_eq!(holder.count(), claims, "a claimed item must stay in the config");
+        holder.reindex_servers(to, voters, lease, cx.now);
         shared.map_granters(|voter| to.server(voter).filter(|voter| granters.contains(voter)));
 
         to.by_server(renewals);

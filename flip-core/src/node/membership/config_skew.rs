@@ -13,30 +13,41 @@
 //! - `on_config_hashes` gets both hashes from the periodic comparison of states, and warns the
 //!   operator only of a difference that lasts.
 //!
-//! "a7e94e9" is the commit of an early release, which computes another `content_hash` for some
-//! configs. This node accepts both hashes, and answers such a server in its format.
+//! Releases differ in how they compute `content_hash` (`DigestFormat`). This node accepts each format
+//! that a server's release may use, and answers in the one that the server has used. Until it knows
+//! better, it assumes its own release.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::base::event::Event;
+use crate::config::DigestFormat;
 use crate::node::channel::ctx::{Ctx, fold_config_digest};
 use crate::node::membership::Membership;
-use crate::node::membership::records::{ConfigHashes, PeerConfigState, ServerRecords};
+use crate::node::membership::records::{ConfigHashes, PeerConfigState, ServerRecord, ServerRecords};
+use crate::rules::loss::PingPurpose;
 use crate::wire::message::Ping;
 
 /// How long a config may take to reach all servers.
 const CONFIG_SPREAD_TIME: Duration = Duration::from_secs(1);
 
+/// The first feature version that knows `DigestFormat::Summed`.
+const SUMMED_DIGEST_VERSION: u16 = 7;
+
 impl Membership {
     /// Records the digest of the config that a server runs.
     pub(crate) fn note_config(&mut self, cx: &mut Ctx, server: usize, digest: u32) {
-        let previous = self.records.get_mut(server).config.digest.replace(digest);
-        if previous == Some(digest) {
+        let former_hash = self.content_hash_for(cx, server);
+        let record = self.records.get_mut(server);
+        if record.config.digest.replace(digest) == Some(digest) {
             return;
         }
 
-        let changed = if cx.is_config_digest(digest) {
+        let format = record.format_of(cx, digest);
+        record.config.format = format.or(record.config.format);
+        self.resend_digest_if_changed(cx, server, former_hash);
+
+        let changed = if format.is_some() {
             self.skewed_servers.remove(&server)
         } else {
             self.skewed_servers.insert(server)
@@ -48,14 +59,16 @@ impl Membership {
         }
     }
 
-    /// Returns this node's `content_hash` as the release of that server computes it. A server with
-    /// the release a7e94e9 is recognized by the digest that it has sent.
+    /// Returns this node's `content_hash` as the release of that server computes it.
     pub(crate) fn content_hash_for(&self, cx: &Ctx, server: usize) -> u64 {
-        let of_a7e94e9 = fold_config_digest(cx.voters_hash, cx.content_hash_of_a7e94e9);
-        if self.records.get(server).config.digest == Some(of_a7e94e9) {
-            cx.content_hash_of_a7e94e9
-        } else {
-            cx.content_hash
+        cx.content_hashes.in_format(self.records.get(server).format_to_send(cx))
+    }
+
+    /// Tells a server again which config this node runs, if it has turned out to need another hash than
+    /// `former_hash`, which it would take for that of another config.
+    pub(super) fn resend_digest_if_changed(&mut self, cx: &mut Ctx, server: usize, former_hash: u64) {
+        if self.content_hash_for(cx, server) != former_hash {
+            self.ping(cx, server, PingPurpose::Probe);
         }
     }
 
@@ -68,6 +81,10 @@ impl Membership {
 
     pub(crate) fn has_other_config(&self, server: usize) -> bool {
         self.skewed_servers.contains(&server)
+    }
+
+    pub(crate) fn servers_with_other_config(&self) -> impl Iterator<Item = usize> {
+        self.skewed_servers.iter().copied()
     }
 
     /// Returns whether no server is known to run another config. Servers whose config is unknown do
@@ -102,9 +119,12 @@ impl Membership {
         self.note_config(cx, server, fold_config_digest(voters_hash, content));
 
         let hashes = ConfigHashes { voters: voters_hash, content };
-        let config = &mut self.records.get_mut(server).config;
+        let record = self.records.get_mut(server);
+        let has_same_content =
+            record.possible_formats(cx).iter().any(|it| cx.content_hashes.in_format(*it) == content);
+        let config = &mut record.config;
         config.hashes = Some(hashes);
-        if voters_hash == cx.voters_hash && [cx.content_hash, cx.content_hash_of_a7e94e9].contains(&content) {
+        if voters_hash == cx.voters_hash && has_same_content {
             config.suspected_skew = None;
             config.is_reported = false;
             return;
@@ -140,12 +160,48 @@ impl Membership {
     }
 }
 
+impl ServerRecord {
+    /// Returns whether the server and this node both announce the summed format; none if that is not
+    /// known.
+    fn has_summed_digests(&self, cx: &Ctx) -> Option<bool> {
+        if cx.voting.feature_version() < SUMMED_DIGEST_VERSION {
+            return Some(false);
+        }
+        self.feature_version.map(|version| version >= SUMMED_DIGEST_VERSION)
+    }
+
+    /// Returns the formats in which the server may send its hash, the cheapest first.
+    fn possible_formats(&self, cx: &Ctx) -> &'static [DigestFormat] {
+        if self.has_summed_digests(cx) == Some(true) {
+            &[DigestFormat::Summed]
+        } else {
+            &[DigestFormat::Summed, DigestFormat::Listed, DigestFormat::A7e94e9]
+        }
+    }
+
+    /// Returns the format in which a digest from the server stands for this node's config; none if the
+    /// server runs another config.
+    fn format_of(&self, cx: &Ctx, digest: u32) -> Option<DigestFormat> {
+        let digest_in = |format| fold_config_digest(cx.voters_hash, cx.content_hashes.in_format(format));
+        self.possible_formats(cx).iter().copied().find(|format| digest_in(*format) == digest)
+    }
+
+    fn format_to_send(&self, cx: &Ctx) -> DigestFormat {
+        match (self.has_summed_digests(cx), self.config.format) {
+            (Some(true), _) => DigestFormat::Summed,
+            // For a small config the formats are mostly equal, so `Summed` in the record proves nothing.
+            (Some(false), None | Some(DigestFormat::Summed)) => DigestFormat::Listed,
+            (_, format) => format.unwrap_or(DigestFormat::Summed),
+        }
+    }
+}
+
 impl ServerRecords {
     /// Returns the servers whose digest differs from that of this node's config.
     pub(super) fn with_other_config(&self, cx: &Ctx) -> BTreeSet<usize> {
         let skewed = self
             .iter()
-            .filter(|(_, record)| record.config.digest.is_some_and(|digest| !cx.is_config_digest(digest)));
+            .filter(|(_, record)| record.config.digest.is_some_and(|it| record.format_of(cx, it).is_none()));
         skewed.map(|(server, _)| server).collect()
     }
 }

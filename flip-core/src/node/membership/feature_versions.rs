@@ -45,7 +45,10 @@ impl Membership {
     /// Records the feature version of a server, and answers if the server asks for this node's.
     pub(crate) fn on_feature_version(&mut self, cx: &mut Ctx, server: usize, received: FeatureVersion) {
         let was_steady = self.supports_steady_placement(cx, server);
+        let former_hash = self.content_hash_for(cx, server);
         let previous = self.records.get_mut(server).feature_version.replace(received.level);
+        self.resend_digest_if_changed(cx, server, former_hash);
+
         let stays_steady = was_steady && self.supports_steady_placement(cx, server);
         // The version decides which placement algorithm the cluster uses. Nothing changes if the
         // server was rightly assumed to support the steady one.

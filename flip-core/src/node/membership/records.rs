@@ -9,6 +9,7 @@ use std::sync::LazyLock;
 
 use crate::base::time::Time;
 use crate::base::voter_set::SetId;
+use crate::config::DigestFormat;
 use crate::config::index_map::IndexMap;
 
 /// One record for each server of which there is something to remember.
@@ -58,6 +59,8 @@ pub(crate) struct VerdictBroadcast {
 /// The config that a server runs, as far as it is known.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PeerConfigState {
+    /// The format in which its digest has last matched this node's config.
+    pub(super) format: Option<DigestFormat>,
     /// The digest that it advertised last: the two `hashes`, folded into one short number.
     pub(super) digest: Option<u32>,
     /// The hashes that it advertised last.

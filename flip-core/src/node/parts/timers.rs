@@ -106,7 +106,9 @@ impl NodeParts {
             NodeTimer::DeferredPlacement | NodeTimer::HoldDownEnd => items.compute_placement(base),
             // These only wake the node: `settle` does the work at the end of each input.
             NodeTimer::PublishFacts | NodeTimer::Inquiry => {}
-            NodeTimer::Handover | NodeTimer::OwnAddress | NodeTimer::StepAll => items.table.schedule_all(),
+            NodeTimer::Handover | NodeTimer::OwnAddress => items.table.schedule_all(),
+            NodeTimer::FirstHome => items.table.schedule_unsettled(),
+            NodeTimer::Inheritance => items.look_for_stranded_items(base),
             NodeTimer::Lease => items.on_lease_timer(base),
             NodeTimer::Item(item) => items.on_item_timer(item, base.cx.now),
             NodeTimer::ContinueSteps => items.table.queue.allow_next_batch(),

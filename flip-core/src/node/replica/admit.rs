@@ -18,8 +18,8 @@ use super::inquiry::Answers;
 use super::precheck::{self, AffectedItem, ChangedParts, Proposal, Standing};
 use super::requester::Requester;
 use super::{EditRequest, Replica, RequestedChange, lookups, older_members, validation, voter_edits};
-use crate::catalog::{CatalogKey, CatalogTransaction, ComposedConfig, Edit, FileLayer, FileRefusal};
-use crate::config::Config;
+use crate::catalog::{CatalogKey, CatalogTransaction, ComposedModel, Edit, FileLayer, FileRefusal};
+use crate::config::Model;
 use crate::node::items::base::LowerLayers;
 use crate::report::hint::join_first_names;
 use crate::wire::inquiry::{ProposedChange, StoredChange};
@@ -38,8 +38,8 @@ pub(super) struct TentativeChange<'a> {
     /// The catalog's file before the requests.
     pub(super) former_file: &'a FileLayer,
     /// The config before the batch, and the one before the requests.
-    pub(super) running: &'a Config,
-    pub(super) present: &'a Config,
+    pub(super) running: &'a Model,
+    pub(super) present: &'a Model,
 }
 
 /// The outcome of a change that is not refused.
@@ -52,7 +52,7 @@ pub(super) enum Admission {
 }
 
 pub(super) struct AcceptedChange {
-    pub(super) composed: ComposedConfig,
+    pub(super) composed: ComposedModel,
     pub(super) items: Vec<AffectedItem>,
     pub(super) marks: StoredChange,
     /// The end of the answer, about the config. Each remark begins with a semicolon.
@@ -119,7 +119,7 @@ impl Replica {
         &self,
         base: &LowerLayers,
         change: &TentativeChange<'_>,
-        wanted: &Config,
+        wanted: &Model,
     ) -> Result<(), String> {
         let TentativeChange { requests, present, .. } = *change;
         let scripts = requests.iter().find_map(|request| request.options.scripts.as_deref());
@@ -143,7 +143,7 @@ impl Replica {
         &self,
         base: &LowerLayers,
         change: &TentativeChange<'_>,
-        wanted: &Config,
+        wanted: &Model,
     ) -> Vec<AffectedItem> {
         if !self.inquiries.inspects_host || !change.requests.iter().any(needs_precheck) {
             return Vec::new();
@@ -176,11 +176,12 @@ impl Replica {
         StoredChange { file_version: self.catalog.file().version, last_entry }
     }
 
-    fn config_remarks(&self, change: &TentativeChange<'_>, composed: &ComposedConfig) -> String {
+    fn config_remarks(&self, change: &TentativeChange<'_>, composed: &ComposedModel) -> String {
         let (present, wanted) = (change.present, composed.config());
         let mut remarks = self.restart_warning(present, wanted);
 
-        let unplaceable = Vec::from_iter(wanted.unplaceable_items());
+        let unplaceable =
+            Vec::from_iter(wanted.unplaceable_items().map(|at| wanted.item_at(at).name.as_str()));
         if unplaceable.len() > present.unplaceable_items().count() {
             remarks += &format!("; warning: no server may hold {}", join_first_names(&unplaceable));
         }
@@ -228,7 +229,7 @@ fn protected_standing(request: &EditRequest) -> Option<Standing> {
     }
 }
 
-fn host_remarks(config: &Config, items: &[AffectedItem], answers: &Answers, is_dry_run: bool) -> String {
+fn host_remarks(config: &Model, items: &[AffectedItem], answers: &Answers, is_dry_run: bool) -> String {
     let warnings = precheck::warnings(config, items, answers);
     let mut remarks: String =
         warnings.iter().take(MAX_WARNINGS).map(|it| format!("; warning: {it}")).collect();

@@ -9,7 +9,7 @@
 //! 2. `reindex` translates the state of every part of the node, because servers and items are known
 //!    by their positions in the config.
 //! 3. The driver gets the new config as `Effect::Config`.
-//! 4. `start_additions` starts what is new, and schedules a look at every item.
+//! 4. `start_additions` starts what is new, and schedules a look at the items that have changed.
 //!
 //! After each input, `can_drop_leftovers` tells whether a leftover is no longer needed. If so,
 //! `apply_config` runs again. A retired server or item is a leftover that has left the config.
@@ -30,7 +30,7 @@ use crate::base::event::Event;
 use crate::base::id::ServerHash;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
-use crate::config::{Config, merge};
+use crate::config::{Model, merge};
 use crate::interface::Effect;
 use crate::node::channel::voting::ActiveVoters;
 use crate::node::items::Items;
@@ -42,7 +42,7 @@ use crate::node::replica::{ReplicaManager, agreement};
 #[derive(Debug)]
 pub(crate) struct ConfigAdoption {
     /// The last config that was handed in.
-    pub(crate) wanted: Arc<Config>,
+    pub(crate) wanted: Arc<Model>,
     /// The retired servers, and since when they are retired.
     retired: BTreeMap<ServerHash, Time>,
     /// Earliest time for the next search for leftovers.
@@ -51,7 +51,7 @@ pub(crate) struct ConfigAdoption {
 }
 
 impl ConfigAdoption {
-    pub(crate) fn new(config: Arc<Config>) -> Self {
+    pub(crate) fn new(config: Arc<Model>) -> Self {
         Self {
             wanted: config,
             retired: BTreeMap::new(),
@@ -64,7 +64,7 @@ impl ConfigAdoption {
 impl ReplicaManager {
     /// Stores a config as the wanted one. Returns how it differs from the previous one, for the
     /// operator.
-    pub(crate) fn set_wanted_config(&mut self, config: Arc<Config>) -> String {
+    pub(crate) fn set_wanted_config(&mut self, config: Arc<Model>) -> String {
         let what = difference::describe_difference(&self.adoption.wanted, &config);
         self.adoption.wanted = config;
         self.adoption.redefinitions.on_new_config();
@@ -77,16 +77,17 @@ impl ReplicaManager {
         // The addressees of waiting messages are positions in the present config.
         base.flush();
 
-        let wanted = Arc::clone(&self.adoption.wanted);
-        let mut merged = merge(&base.cx.config, &wanted, &LeftoverUsage { base, items, manager: self });
+        let mut merged =
+            merge(&base.cx.config, &self.adoption.wanted, &LeftoverUsage { base, items, manager: self });
         base.cx.voting.apply_to(&mut merged.config);
         // An *outdated* item is one that the wanted config defines in a new way. It keeps its old
         // definition until this node has released it.
         items.table.outdated = std::mem::take(&mut merged.outdated);
         let is_self_removed = merged.is_self_removed;
 
-        let old = std::mem::replace(&mut base.cx.config, merged.into_config(wanted));
-        let index_map = IndexMap::new(&old, &base.cx.config);
+        let old = std::mem::replace(&mut base.cx.config, Arc::new(merged.config));
+        base.cx.released_config.take();
+        let index_map = IndexMap::between(&old, &base.cx.config);
         let new_checks = self.reindex(base, items, &index_map, &old);
         base.cx.emit(Effect::Config(Arc::clone(&base.cx.config)));
         // Items may have begun or ceased to need a lease (`"isolated": "drop"`).
@@ -105,7 +106,7 @@ impl ReplicaManager {
         &mut self,
         base: &mut LowerLayers,
         items: &mut Items,
-        old: &Config,
+        old: &Model,
         index_map: &IndexMap,
         new_checks: &[usize],
     ) {
@@ -114,6 +115,7 @@ impl ReplicaManager {
         // Retired and outdated items have to go, so they do not sit out a pause after a failure.
         for at in items.obsolete_items(base) {
             items.table.cancel_waits(at);
+            items.table.unsettled.insert(at);
         }
 
         items.update_system_faults(base);
@@ -129,12 +131,16 @@ impl ReplicaManager {
         base.members.join_new_servers(&mut base.cx, old, index_map);
         // A pending placement is left for later: either the first one is still to come, or more
         // servers may be declared down in a moment.
-        if items.table.is_placement_pending {
-            items.table.schedule_all();
-        } else {
+        if !items.table.is_placement_pending {
             items.compute_placement(base);
         }
-        items.table.schedule_all();
+
+        items.on_config_skew_changed(base);
+        items.on_items_changed(base, index_map);
+        // A config from the catalog keeps its list of servers only if nothing but items has changed.
+        if !old.servers.is_shared_with(&base.cx.config.servers) {
+            items.table.schedule_all();
+        }
     }
 
     /// Switches the node to another voter set. The voters are part of the running config, so the
@@ -154,6 +160,7 @@ impl ReplicaManager {
         // the new voters are those of another cluster.
         base.leases.keep_deadlines(&base.cx, &previous);
         self.apply_config(base, items);
+        items.table.schedule_all();
         base.leases.on_voters_changed(&mut base.cx, &previous);
 
         if VerdictQuorum::of(&old_config) != VerdictQuorum::of(&base.cx.config) {

@@ -17,8 +17,8 @@ use std::time::Duration;
 use crate::base::event::Event;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::catalog::{Catalog, CatalogEntry, CatalogKey, ComposedConfig, HomeKey, LocalSettings};
-use crate::config::{Config, ResolvedHosts};
+use crate::catalog::{Catalog, CatalogEntry, CatalogKey, ComposedModel, HomeKey, LocalSettings};
+use crate::config::{Model, ResolvedHosts};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{Replica, ReplicaManager, WriteBatch, agreement};
@@ -45,7 +45,7 @@ pub(super) enum ApplyUrgency {
 #[derive(Default)]
 pub(super) struct ConfigApplier {
     /// The last config that was composed from the catalog.
-    composed: Option<ComposedConfig>,
+    composed: Option<ComposedModel>,
     /// How urgently the stored catalog must be applied; none if it is applied.
     pending: Option<ApplyUrgency>,
     /// True if the stored catalog has another config file or other local settings than the running
@@ -63,13 +63,13 @@ impl ConfigApplier {
         if catalog.is_empty() {
             return Self::default();
         }
-        match ComposedConfig::new(catalog, local) {
+        match ComposedModel::new(catalog, local) {
             Ok(composed) => Self { composed: Some(composed), ..Self::default() },
             Err(invalid) => Self { error: Some(invalid.to_string()), ..Self::default() },
         }
     }
 
-    pub(super) const fn composed(&self) -> Option<&ComposedConfig> {
+    pub(super) const fn composed(&self) -> Option<&ComposedModel> {
         self.composed.as_ref()
     }
 
@@ -124,7 +124,7 @@ impl ConfigApplier {
     }
 
     /// Composes the config of the stored catalog. An invalid one is reported once.
-    fn apply(&mut self, cx: &mut Ctx, catalog: &Catalog, local: &LocalSettings) -> Option<Arc<Config>> {
+    fn apply(&mut self, cx: &mut Ctx, catalog: &Catalog, local: &LocalSettings) -> Option<Arc<Model>> {
         self.pending = None;
         self.last_applied = Some(cx.now);
 
@@ -133,7 +133,7 @@ impl ConfigApplier {
             // The cached config is brought up to date. The empty list means no further changed
             // keys.
             Some(composed) => composed.after(catalog, local, []),
-            None => ComposedConfig::new(catalog, local),
+            None => ComposedModel::new(catalog, local),
         };
 
         match composed {
@@ -187,7 +187,7 @@ impl ConfigApplier {
 
     /// Sets the resolved addresses of host names. Returns the updated config; none if the running
     /// config is not the last one that was composed.
-    fn set_resolved_hosts(&mut self, answers: &ResolvedHosts) -> Option<Arc<Config>> {
+    fn set_resolved_hosts(&mut self, answers: &ResolvedHosts) -> Option<Arc<Model>> {
         let composed = self.composed.as_mut()?;
         answers.apply(composed.config_mut());
         (self.pending.is_none() && composed.is_current()).then(|| Arc::clone(composed.config()))
@@ -198,7 +198,7 @@ impl ReplicaManager {
     /// Returns the config that follows from the catalog, if it is due. This is the only place where
     /// the catalog changes the running config. It waits for the rest of a pull in progress, and
     /// debounces changes of items, so that a series of edits does not cost a new config each.
-    pub(crate) fn due_config(&mut self, base: &mut LowerLayers) -> Option<Arc<Config>> {
+    pub(crate) fn due_config(&mut self, base: &mut LowerLayers) -> Option<Arc<Model>> {
         if self.replica.apply_due(base).is_none_or(|due| base.cx.now < due) {
             return None;
         }
@@ -237,7 +237,7 @@ impl Replica {
 
     /// Sets the resolved addresses of host names. Returns the updated config; none if the running
     /// config is not the last one that was composed.
-    pub(super) fn set_resolved_hosts(&mut self, answers: &ResolvedHosts) -> Option<Arc<Config>> {
+    pub(super) fn set_resolved_hosts(&mut self, answers: &ResolvedHosts) -> Option<Arc<Model>> {
         self.local.set_resolved_hosts(answers);
         // The batch that is being written will replace the local settings and the cached config.
         // Its copies get the addresses too, or the old ones would come back.

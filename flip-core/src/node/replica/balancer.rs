@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use self::view::{NodeBalanceSource, is_available, longest_warm_up};
-use crate::base::id::{ItemId, ServerHash};
+use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::time::Time;
 use crate::catalog::balance::{self, is_balanced_in_rounds};
 use crate::node::channel::ctx::NodeTimer;
@@ -123,9 +123,11 @@ impl Balancer {
 
         let availability: Vec<_> =
             (0..cx.config.servers.len()).map(|server| is_available(base, server)).collect();
-        for at in cx.item_refs() {
-            if let Some(home) = items.table.home(at).filter(|home| !availability[*home]) {
-                self.former_homes.insert(cx.item_id(at), cx.hash_of(home));
+        for system in 0..cx.config.systems.len() {
+            let homes = items.table.placement(system).homes();
+            for item in homes.items_of(|home| !availability[home]) {
+                let id = cx.item_id(ItemRef { system, item });
+                self.former_homes.extend(homes.of(item).map(|home| (id, cx.hash_of(home))));
             }
         }
     }

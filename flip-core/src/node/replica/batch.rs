@@ -21,10 +21,10 @@ use self::check::BatchDraft;
 use crate::base::id::{ServerHash, ShortId};
 use crate::base::limits;
 use crate::catalog::{
-    Catalog, CatalogEntry, CatalogKey, CatalogTransaction, ComposedConfig, FileLayer, HomeKey, LamportStamp,
+    Catalog, CatalogEntry, CatalogKey, CatalogTransaction, ComposedModel, FileLayer, HomeKey, LamportStamp,
     LocalSettings,
 };
-use crate::config::Config;
+use crate::config::Model;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::requester::Requester;
 use crate::node::replica::{QueuedChanges, Replica, WriteBatch, agreement, voter_edits};
@@ -61,7 +61,7 @@ impl Replica {
     pub(super) fn next_batch(
         &mut self,
         base: &LowerLayers,
-        running: &Config,
+        running: &Model,
         results: &mut EditResults,
     ) -> Option<WriteBatch> {
         let requests = self.take_due_requests();
@@ -174,7 +174,7 @@ impl Replica {
         let makes_valid_config =
             |catalog: &Catalog, changes: &CatalogTransaction| match self.applier.composed() {
                 Some(composed) => composed.after(catalog, &self.local, changes.keys()).is_ok(),
-                None => ComposedConfig::new(catalog, &self.local).is_ok(),
+                None => ComposedModel::new(catalog, &self.local).is_ok(),
             };
         changes.merge_all(&mut self.catalog, entries, makes_valid_config);
     }
@@ -198,7 +198,7 @@ impl Replica {
 
     /// Records in a batch how its requests change the voters. `is_forced` is true if one of them
     /// has `--force`.
-    fn record_voter_change(&self, batch: &mut WriteBatch, running: &Config, is_forced: bool) {
+    fn record_voter_change(&self, batch: &mut WriteBatch, running: &Model, is_forced: bool) {
         if is_forced {
             let has_own_file = batch.file.is_some() && batch.file_sender.is_none();
             batch.forces_voters = has_own_file || batch.own_entries.iter().any(agreement::concerns_voters);

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use crate::base::id::ServerHash;
 use crate::base::quorum::majority;
 use crate::catalog::{Catalog, Edit, EntryChanges, PER_HOST_INTERFACE_HINT, describe_changes_by_server};
-use crate::config::Config;
+use crate::config::Model;
 use crate::io::Command;
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
@@ -66,8 +66,7 @@ impl ReplicaManager {
         if let Some(hint) = outgrown_quorum_hint(&base.cx.config, &replica.catalog) {
             hints.push(hint);
         }
-        let unplaceable = base.cx.item_refs().filter(|at| base.cx.has_no_eligible_server(*at));
-        for at in unplaceable.take(MAX_HINTS_PER_KIND) {
+        for at in base.cx.config.unplaceable_items().take(MAX_HINTS_PER_KIND) {
             let system = &base.cx.config.systems[at.system];
             hints.push(no_eligible_server_hint(&system.name, &system.items[at.item].name));
         }
@@ -140,7 +139,7 @@ fn unmergeable_entry_hint(cx: &Ctx, replica: &Replica) -> Option<OperatorHint> {
 /// Returns a hint if the config file sets a `quorum` that suited its two servers, and is no
 /// majority now that more servers have joined. `flip check` cannot warn of that, because it sees
 /// only the servers in the file.
-fn outgrown_quorum_hint(config: &Config, catalog: &Catalog) -> Option<OperatorHint> {
+fn outgrown_quorum_hint(config: &Model, catalog: &Catalog) -> Option<OperatorHint> {
     let (quorum, voters) = (config.quorum, config.voters.len());
     let has_joined_voter =
         config.voters.iter().any(|voter| !catalog.file_lists_server(&config.servers[*voter].id));

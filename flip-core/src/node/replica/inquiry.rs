@@ -22,7 +22,7 @@ use super::verification::Verification;
 use crate::base::id::{ItemRef, ServerHash};
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::Config;
+use crate::config::Model;
 use crate::interface::{Effect, HostProblem};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::Items;
@@ -59,7 +59,7 @@ pub(super) struct Inquiries {
 pub(super) enum Inspection {
     Answer(PendingAnswer),
     /// It is about the new definitions of items that this server holds, in this config.
-    Redefinitions(Arc<Config>),
+    Redefinitions(Arc<Model>),
 }
 
 /// One question to several servers.
@@ -101,7 +101,7 @@ impl Inquiries {
     pub(super) fn inspect_host(
         &mut self,
         cx: &mut Ctx,
-        config: Arc<Config>,
+        config: Arc<Model>,
         items: Vec<ItemRef>,
         inspection: Inspection,
     ) {

@@ -67,10 +67,10 @@ use crate::base::id::ServerHash;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::catalog::{
-    Catalog, CatalogDigest, CatalogEntry, CatalogKey, ComposedConfig, Edit, FileLayer, LibrarySettings,
+    Catalog, CatalogDigest, CatalogEntry, CatalogKey, ComposedModel, Edit, FileLayer, LibrarySettings,
     LocalSettings, ResolvedScript,
 };
-use crate::config::Config;
+use crate::config::Model;
 use crate::config::privileges::PrivilegePlan;
 use crate::interface::{ChangeMode, ChangeOptions, ScriptRules};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
@@ -305,7 +305,7 @@ struct WriteBatch {
     /// True if an edit with `--force` may change the voters.
     forces_voters: bool,
     /// The config that follows, if the batch contains requests to this node.
-    composed: Option<ComposedConfig>,
+    composed: Option<ComposedModel>,
     /// The previous voters, if the batch changes them.
     former_voters: Option<BTreeSet<ServerHash>>,
     /// The catalog that takes the place of the present one. The batch has nothing else then.
@@ -351,7 +351,7 @@ pub(crate) struct WrittenBatch {
 
 impl ReplicaManager {
     /// Returns the manager of a node with a fixed config.
-    pub(crate) fn new(config: Arc<Config>, generation: u64) -> Self {
+    pub(crate) fn new(config: Arc<Model>, generation: u64) -> Self {
         let local = LocalSettings::alone(&config.my().id, config.key.clone());
         Self {
             was_voter_at_start: config.voters.contains(&config.me),

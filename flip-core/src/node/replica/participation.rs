@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 
 use crate::base::limits;
 use crate::catalog::Edit;
-use crate::config::Config;
+use crate::config::Model;
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
@@ -86,7 +86,7 @@ impl ReplicaManager {
 }
 
 /// Returns the names of this server's systems; none if the config has removed this server.
-fn own_systems(config: &Config) -> Option<BTreeSet<&str>> {
+fn own_systems(config: &Model) -> Option<BTreeSet<&str>> {
     let me = config.servers.get(config.me)?;
     Some(me.systems.iter().map(|system| config.systems[*system].name.as_str()).collect())
 }

@@ -21,7 +21,8 @@ use crate::base::fitness::Fitness;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
 use crate::catalog::CatalogKey;
-use crate::config::{Config, Item};
+use crate::config::ItemProperty;
+use crate::config::{Model, ModelItem};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::report::hint::join_first_names;
@@ -41,7 +42,7 @@ pub(super) struct Precheck {
     pub(super) inquiry: Inquiry,
     requests: Vec<EditRequest>,
     /// The config that this server would get; none once it has been asked.
-    own_config: Option<Arc<Config>>,
+    own_config: Option<Arc<Model>>,
     /// The items for which the change may be refused.
     at_stake: BTreeSet<u64>,
     began: Time,
@@ -50,7 +51,7 @@ pub(super) struct Precheck {
 
 /// A change that needs a precheck.
 pub(super) struct Proposal {
-    pub(super) config: Arc<Config>,
+    pub(super) config: Arc<Model>,
     pub(super) change: ProposedChange,
     pub(super) items: Vec<AffectedItem>,
 }
@@ -163,8 +164,8 @@ impl ReplicaManager {
 /// Returns the items of `wanted` that a change affects. `present` is the config before it.
 pub(super) fn affected_items(
     base: &LowerLayers,
-    present: &Config,
-    wanted: &Config,
+    present: &Model,
+    wanted: &Model,
     changed: &ChangedParts<'_>,
 ) -> Vec<AffectedItem> {
     let mut systems = BTreeSet::new();
@@ -186,11 +187,14 @@ pub(super) fn affected_items(
     let mut affected = Vec::new();
     for (system, spec) in wanted.systems.iter().enumerate() {
         let is_whole_system = is_everything || systems.contains(spec.name.as_str());
-        for (position, item) in spec.items.iter().enumerate() {
-            if !is_whole_system && !items.contains(&item.id) {
-                continue;
-            }
+        let mut positions: Vec<_> = if is_whole_system {
+            (0..spec.items.len()).collect()
+        } else {
+            items.iter().filter_map(|id| spec.items.position_of(*id)).collect()
+        };
+        positions.sort_unstable();
 
+        for (position, item) in positions.into_iter().map(|at| (at, &spec.items[at])) {
             // An address is the same service to its clients, even under a new name.
             let renamed = addresses(item).find_map(|address| by_address.get(&address).copied());
             let before = base.cx.find_item(item.id).or(renamed);
@@ -201,27 +205,25 @@ pub(super) fn affected_items(
     affected
 }
 
-fn systems_of<'c>(config: &'c Config, id: &str) -> impl Iterator<Item = &'c str> + use<'c> {
+fn systems_of<'c>(config: &'c Model, id: &str) -> impl Iterator<Item = &'c str> + use<'c> {
     let systems = config.servers.with_id(id).into_iter().flat_map(|server| &config.servers[server].systems);
     systems.map(|system| config.systems[*system].name.as_str())
 }
 
-fn addresses(item: &Item) -> impl Iterator<Item = IpAddr> {
+fn addresses(item: &ModelItem) -> impl Iterator<Item = IpAddr> {
     item.ip.iter().flat_map(|ip| &ip.parts).map(|part| part.net.addr())
 }
 
-fn items_by_address(config: &Config) -> BTreeMap<IpAddr, ItemRef> {
+fn items_by_address(config: &Model) -> BTreeMap<IpAddr, ItemRef> {
     let mut by_address = BTreeMap::new();
-    for (system, spec) in config.systems.iter().enumerate() {
-        for (position, item) in spec.items.iter().enumerate() {
-            by_address.extend(addresses(item).map(|address| (address, ItemRef { system, item: position })));
-        }
+    for at in config.items_with(ItemProperty::Addressed) {
+        by_address.extend(addresses(config.item_at(at)).map(|address| (address, at)));
     }
     by_address
 }
 
 /// Returns the standing of an item of the running config, among the servers that `wanted` keeps.
-fn standing(base: &LowerLayers, wanted: &Config, at: ItemRef) -> Standing {
+fn standing(base: &LowerLayers, wanted: &Model, at: ItemRef) -> Standing {
     let LowerLayers { cx, members, gossip, .. } = base;
     if cx.config.item_at(at).retired {
         return Standing::Unserved;
@@ -245,7 +247,7 @@ fn standing(base: &LowerLayers, wanted: &Config, at: ItemRef) -> Standing {
 }
 
 /// Returns the ids of the servers that may hold one of these items.
-pub(super) fn possible_holders(config: &Config, items: &[AffectedItem]) -> BTreeSet<String> {
+pub(super) fn possible_holders(config: &Model, items: &[AffectedItem]) -> BTreeSet<String> {
     let servers = config.servers.iter().enumerate();
     let holders = servers.filter(|(server, _)| items.iter().any(|item| config.may_hold(*server, item.at)));
     holders.map(|(_, server)| server.id.clone()).collect()
@@ -254,7 +256,7 @@ pub(super) fn possible_holders(config: &Config, items: &[AffectedItem]) -> BTree
 /// Returns why a change is refused: the items that are at least `protected`, and would have no
 /// server. None if there are no such items.
 pub(super) fn refusal(
-    config: &Config,
+    config: &Model,
     items: &[AffectedItem],
     answers: &Answers,
     protected: Standing,
@@ -266,7 +268,7 @@ pub(super) fn refusal(
     let mut lost = items.to_vec();
     lost.retain(|AffectedItem { at, standing }| {
         let item = config.item_at(*at);
-        let has_no_server = impossible.contains(&item.id.0) || config.is_unplaceable(at.system, item);
+        let has_no_server = impossible.contains(&item.id.0) || config.is_unplaceable(*at);
         *standing >= protected && has_no_server && !confirmed.contains(&item.id.0)
     });
     if lost.is_empty() {
@@ -308,7 +310,7 @@ pub(super) fn describe_reasons(
 }
 
 /// Returns a warning for each problem that a server has reported.
-pub(super) fn warnings(config: &Config, items: &[AffectedItem], answers: &Answers) -> Vec<String> {
+pub(super) fn warnings(config: &Model, items: &[AffectedItem], answers: &Answers) -> Vec<String> {
     let specs = items.iter().map(|item| config.item_at(item.at));
     let names: BTreeMap<_, _> = specs.map(|item| (item.id.0, item.name.as_str())).collect();
 

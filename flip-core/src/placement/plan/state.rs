@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::base::fitness::Fitness;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
-use crate::config::{Config, Item};
+use crate::config::{Model, ModelItem};
 use crate::placement::HolderList;
 use crate::placement::eligible::EligibilitySource;
 
@@ -53,7 +53,7 @@ impl ClusterSnapshot {
     }
 
     /// Returns the live servers that hold an item, or are about to.
-    pub(super) fn live_holders(&self, item: &Item) -> impl Iterator<Item = usize> {
+    pub(super) fn live_holders(&self, item: &ModelItem) -> impl Iterator<Item = usize> {
         let holders = self.items.get(&item.id).into_iter().flat_map(|condition| &condition.holds);
         holders.copied().filter(|holder| self.is_live(*holder))
     }
@@ -74,7 +74,7 @@ impl ClusterSnapshot {
         }
     }
 
-    pub(super) fn fitness(&self, server: usize, item: &Item) -> Fitness {
+    pub(super) fn fitness(&self, server: usize, item: &ModelItem) -> Fitness {
         self.items
             .get(&item.id)
             .and_then(|condition| condition.unfit.get(&server))
@@ -122,7 +122,7 @@ pub struct ItemCondition {
 
 /// A cluster state, perhaps without one of its servers.
 pub(super) struct HypotheticalCluster<'a> {
-    pub config: &'a Config,
+    pub config: &'a Model,
     pub state: &'a ClusterState,
     /// A server that gets no items, whatever `state` says of it.
     pub failed_server: Option<usize>,
@@ -182,5 +182,10 @@ impl EligibilitySource for HypotheticalCluster<'_> {
 
     fn may_be_held_elsewhere(&self, _: usize, at: ItemRef) -> bool {
         self.item_condition(at).is_some_and(|condition| condition.unclean)
+    }
+
+    /// A plan examines every item, so that the simulator can check a node's shortcut against it.
+    fn troubled_items(&self, _: usize) -> Option<Vec<usize>> {
+        None
     }
 }

@@ -6,7 +6,7 @@
 
 use super::{ClusterSnapshot, ClusterState, holders_without_quorum, place_all, quorum_after};
 use crate::base::id::ItemRef;
-use crate::config::Config;
+use crate::config::Model;
 use crate::placement::Holders;
 
 /// What would be missing if a server stopped after it has handed its items over.
@@ -26,7 +26,7 @@ pub(crate) struct StopImpact {
 /// Another server that is drained and has no items may stop at any time, so it counts as stopped.
 /// Otherwise several drained servers could ask at once, and each would be allowed to stop because
 /// it counts on the votes of the others.
-pub(crate) fn impact_of_stop(config: &Config, cluster: &ClusterState, server: usize) -> StopImpact {
+pub(crate) fn impact_of_stop(config: &Model, cluster: &ClusterState, server: usize) -> StopImpact {
     let present = &cluster.present;
     let stopped_servers: Vec<_> = (0..config.servers.len())
         .filter(|other| *other == server || is_down_or_fully_drained(present, *other))

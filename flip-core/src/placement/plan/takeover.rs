@@ -13,7 +13,7 @@ use super::state::HypotheticalCluster;
 use super::{ClusterSnapshot, ClusterState};
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
-use crate::config::{Check, Config, IsolationPolicy, SystemKind};
+use crate::config::{Check, Config, IsolationPolicy, Model, SystemKind};
 use crate::placement::eligible::SystemRules;
 
 /// An item that no server could take if its holder died.
@@ -46,47 +46,50 @@ pub enum TakeoverBlocker {
 /// have the item once it gets the role.
 #[must_use]
 pub fn unprotected_items(config: &Config, cluster: impl Into<ClusterState>) -> Vec<UnprotectedItem> {
+    let config = &Model::from(config);
     let follows_role = |at, _| config.item_checks(at).any(Check::tests_a_role);
-    unprotected_items_given_faults(config, &cluster.into(), &follows_role)
+    unprotected_items_given_faults(
+        config,
+        &cluster.into(),
+        &Vec::from_iter(config.item_refs()),
+        &follows_role,
+    )
 }
 
-/// Like [`unprotected_items`], for a caller that knows why servers are unhealthy. Such a server
-/// counts as a standby if `is_harmless(item, server)` is true.
+/// Like [`unprotected_items`], among some items, for a caller that knows why servers are unhealthy.
+/// Such a server counts as a standby if `is_harmless(item, server)` is true.
 pub(crate) fn unprotected_items_given_faults(
-    config: &Config,
+    config: &Model,
     state: &ClusterState,
+    items: &[ItemRef],
     is_harmless: &dyn Fn(ItemRef, usize) -> bool,
 ) -> Vec<UnprotectedItem> {
     let mut unprotected = Vec::new();
-    let systems = config.systems.iter().enumerate();
+    // The rules are computed once for each system and holder, and serve for all of its items.
+    let mut rules_without_holder = BTreeMap::new();
     // The items of a system in trial mode are still managed by another failover tool.
-    for (system, spec) in systems.filter(|(_, spec)| !spec.trial) {
-        // The rules are computed once for each holder, and serve for all of its items.
-        let mut rules_without_holder = BTreeMap::new();
-        for (item, item_spec) in spec.items.iter().enumerate() {
-            let mut holders = state.present.live_holders(item_spec);
-            let Some(holder) = holders.next() else { continue };
+    for &item in items.iter().filter(|at| !config.systems[at.system].trial) {
+        let spec = config.item_at(item);
+        let mut holders = state.present.live_holders(spec);
+        let Some(holder) = holders.next() else { continue };
 
-            // In a replicated system, several servers hold the item at once. A second holder whose
-            // checks pass protects the item, unless it needs a lease: the first holder's death may
-            // also end the quorum that renews the lease.
-            let has_other_replica = spec.kind == SystemKind::Replicate
-                && item_spec.policy.isolated != IsolationPolicy::Drop
-                && holders.any(|other| state.present.fitness(other, item_spec) == Fitness::Fit);
-            // A retired item is no longer in the config file, and only waits to be released.
-            if item_spec.retired || has_other_replica {
-                continue;
-            }
+        // In a replicated system, several servers hold the item at once. A second holder whose checks
+        // pass protects the item, unless it needs a lease: the first holder's death may also end the
+        // quorum that renews the lease.
+        let has_other_replica = config.systems[item.system].kind == SystemKind::Replicate
+            && spec.policy.isolated != IsolationPolicy::Drop
+            && holders.any(|other| state.present.fitness(other, spec) == Fitness::Fit);
+        // A retired item is no longer in the config file, and only waits to be released.
+        if spec.retired || has_other_replica {
+            continue;
+        }
 
-            let item = ItemRef { system, item };
-            let cluster = HypotheticalCluster { config, state, failed_server: Some(holder) };
-            let rules = rules_without_holder
-                .entry(holder)
-                .or_insert_with(|| SystemRules::new(config, system, cluster));
-            if let Some(because) = takeover_blocker(config, &state.present, item, holder, rules, is_harmless)
-            {
-                unprotected.push(UnprotectedItem { item, holder, because });
-            }
+        let cluster = HypotheticalCluster { config, state, failed_server: Some(holder) };
+        let rules = rules_without_holder
+            .entry((item.system, holder))
+            .or_insert_with(|| SystemRules::new(config, item.system, cluster));
+        if let Some(because) = takeover_blocker(config, &state.present, item, holder, rules, is_harmless) {
+            unprotected.push(UnprotectedItem { item, holder, because });
         }
     }
     unprotected
@@ -95,7 +98,7 @@ pub(crate) fn unprotected_items_given_faults(
 /// Returns what would keep all others from taking an item if its holder died; none if one could.
 /// `rules` are those without the holder.
 fn takeover_blocker(
-    config: &Config,
+    config: &Model,
     present: &ClusterSnapshot,
     at: ItemRef,
     holder: usize,

@@ -263,7 +263,7 @@ fn a_server_may_stop_if_others_have_its_items_then() {
         let known = ItemCondition { holds: [0].into(), ..ItemCondition::default() };
         present.items.insert(config.systems[0].items[0].id, known);
         change(&mut config, &mut present);
-        let lost = stop::impact_of_stop(&config, &(&present).into(), 0);
+        let lost = stop::impact_of_stop(&config.into(), &(&present).into(), 0);
         assert_eq!(lost.lost_items.is_empty(), may_stop, "{situation}: {lost:?}");
     }
 }

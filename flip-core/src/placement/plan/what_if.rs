@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterState, ServerCondition, stop};
-use crate::config::{Config, IsolationPolicy, Item};
+use crate::config::{IsolationPolicy, Item, Model};
 
 /// A hypothetical event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ pub enum WhatIf {
 /// Changes the config and the state as an event would, and adds notes for the operator.
 pub(super) fn apply_what_if(
     event: &WhatIf,
-    config: &mut Config,
+    config: &mut Model,
     state: &mut ClusterState,
     notes: &mut Vec<String>,
 ) -> Result<(), String> {
@@ -77,7 +77,7 @@ pub(super) fn apply_what_if(
 }
 
 /// Adds an item to the end of a system, with the isolation policy of the item before it.
-fn add_item(config: &mut Config, system: &str, name: &str) -> Result<(), String> {
+fn add_item(config: &mut Model, system: &str, name: &str) -> Result<(), String> {
     let Some(spec) = config.systems.iter_mut().find(|spec| spec.name == system) else {
         let known: Vec<_> = config.systems.iter().map(|spec| spec.name.as_str()).collect();
         return Err(format!("there is no system {system}; known systems: {}", known.join(", ")));
@@ -88,6 +88,6 @@ fn add_item(config: &mut Config, system: &str, name: &str) -> Result<(), String>
 
     let mut item = Item::plain(system, name);
     item.policy.isolated = spec.items.last().map_or(IsolationPolicy::default(), |last| last.policy.isolated);
-    spec.items.push(item);
+    spec.items.push(item.into());
     Ok(())
 }

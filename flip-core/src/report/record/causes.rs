@@ -12,6 +12,7 @@ use super::Record;
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemId;
 use crate::config::Config;
+use crate::config::ItemStore;
 
 /// For each item whose hook is running, the reason why the hook was started.
 #[derive(Debug, Default)]
@@ -28,9 +29,14 @@ impl MoveCauses {
 
     /// Sets the cause in the record of `event` if the item is now active or released, and returns
     /// that cause. Call it for all events of a node in their order, each with its config.
-    pub fn add(&mut self, record: &mut Record, event: &Event, config: &Config) -> Option<Reason> {
+    pub fn add(
+        &mut self,
+        record: &mut Record,
+        event: &Event,
+        config: &Config<impl ItemStore>,
+    ) -> Option<Reason> {
         let Event::Item { item, to, reason, .. } = event else { return None };
-        let id = config.systems[item.system].items[item.item].id;
+        let id = config.systems[item.system].items.view(item.item)?.id;
         match to {
             ItemState::Acquiring | ItemState::Releasing => {
                 self.0.insert(id, *reason);

@@ -10,6 +10,7 @@ use super::EventLevel::{Debug, Error, Info, Warning};
 use super::{EventLevel, Record, fractional_millis};
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::CheckRef;
+use crate::config::ItemStore;
 use crate::config::{Check, Config, IsolationPolicy, format_mac};
 use crate::report::shell::shell_operand;
 
@@ -44,7 +45,7 @@ impl Record {
     }
 }
 
-pub(super) fn event_record(event: &Event, config: &Config) -> Record {
+pub(super) fn event_record(event: &Event, config: &Config<impl ItemStore>) -> Record {
     match event {
         // Members.
         Event::Started { generation } => {
@@ -225,7 +226,8 @@ pub(super) fn event_record(event: &Event, config: &Config) -> Record {
         }
         Event::Unclean { server, item, unclean } => {
             let record = if *unclean {
-                let name = shell_operand(&config.systems[item.system].items[item.item].name);
+                let name =
+                    shell_operand(config.systems[item.system].items.view(item.item).map_or("", |it| it.name));
                 let text = format!(
                     "item may still be active on the member, so failover is blocked; make sure that the item \
                      is released there, then run: flip confirm-released {name}"
@@ -374,12 +376,10 @@ pub(crate) fn describe_clock_drift(ppm: i64) -> String {
 }
 
 /// Describes the behaviour of the items without a quorum.
-fn describe_isolation_policy(config: &Config) -> &'static str {
-    let items = config.systems.iter().flat_map(|system| &system.items);
-    let has_drop = items.clone().any(|item| item.policy.isolated == IsolationPolicy::Drop);
-    let has_take = items.clone().any(|item| item.policy.isolated == IsolationPolicy::Take);
+fn describe_isolation_policy(config: &Config<impl ItemStore>) -> &'static str {
+    let has_policy = |isolated| config.systems.iter().any(|system| system.items.has_policy(isolated));
 
-    match (has_drop, has_take) {
+    match (has_policy(IsolationPolicy::Drop), has_policy(IsolationPolicy::Take)) {
         (false, false) => "keeping current items, not taking over any others",
         (true, false) => {
             "releasing items with \"isolated\": \"drop\", keeping the other items, not taking over new ones"
@@ -393,6 +393,6 @@ fn describe_isolation_policy(config: &Config) -> &'static str {
 }
 
 /// Returns whether only one server passes this check at a time, as with "is the database primary".
-fn is_role_check(config: &Config, at: CheckRef) -> bool {
+fn is_role_check(config: &Config<impl ItemStore>, at: CheckRef) -> bool {
     config.check(at).is_some_and(Check::tests_a_role)
 }

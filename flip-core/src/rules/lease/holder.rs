@@ -131,42 +131,34 @@ impl LeaseHolder {
         &mut self,
         to: &IndexMap,
         (_items, at): (usize, &impl Fn(usize) -> Option<usize>),
+        voters: ((&[usize], &[usize]), usize),
+        lease: Duration,
+        now: Time,
+    ) {
+        rekey(&mut self.claims, at);
+        rekey(&mut self.kept_deadlines, at);
+        self.count = self.claims.len();
+        for granted in self.grants.values_mut() {
+            rekey(&mut granted.items, at);
+        }
+        self.reindex_servers(to, voters, lease, now);
+    }
+
+    /// Like [`Self::reindex`], if no item has moved.
+    pub(crate) fn reindex_servers(
+        &mut self,
+        to: &IndexMap,
         ((voters, granters), quorum): ((&[usize], &[usize]), usize),
         lease: Duration,
         now: Time,
     ) {
-        let Self {
-            session: _,
-            counter: _,
-            lease: _,
-            lengthened_at: _,
-            previous_lease: _,
-            shortest_lease: _,
-            quorum: own_quorum,
-            claims,
-            voters: own_voters,
-            former: _,
-            kept_deadlines,
-            grants,
-            count,
-        } = self;
+        self.quorum = quorum;
+        self.voters = voters.to_vec();
 
-        *own_quorum = quorum;
-        *own_voters = voters.to_vec();
-
-        to.by_server(grants);
-        grants.retain(|voter, _| granters.contains(voter));
-
-        if !to.keeps_items() {
-            rekey(claims, at);
-            rekey(kept_deadlines, at);
-            *count = claims.len();
-            for VoterGrants { items: held, digest: _, renewed: _, unrenewed: _ } in grants.values_mut() {
-                rekey(held, at);
-            }
-        }
+        to.by_server(&mut self.grants);
+        self.grants.retain(|voter, _| granters.contains(voter));
         for voter in granters {
-            grants.entry(*voter).or_default();
+            self.grants.entry(*voter).or_default();
         }
 
         self.set_lease(lease, now);

@@ -1,76 +1,129 @@
-//! Gives each item of the config one number, its *position*, by which the lease tables know it.
+//! Gives each item of the config one number, its *slot*, by which the lease tables know it. The
+//! lease rules also call it the item's position.
 //!
-//! The config has a list of systems, each with a list of items, and an `ItemRef` indexes both
-//! lists. An `ItemId` is the item's name on the wire. Unlike the id, a position changes with the
-//! config.
+//! The config has a list of systems, each with a list of items, and an `ItemRef` indexes both lists.
+//! It changes when an earlier item is removed. A slot stays for as long as the config has the item,
+//! and then goes to a later item. It is never on the wire, where the `ItemId` names the item.
 
 use hashbrown::HashTable;
 
 use crate::base::id::{ItemId, ItemRef};
-use crate::config::Config;
+use crate::config::index_map::IndexMap;
+use crate::config::model::reserve_sparingly;
+use crate::config::{Config, Model};
 
-/// Numbers the items of all systems consecutively, so that per-item tables can be vectors.
-#[derive(Clone, Debug)]
+/// Numbers the items of all systems, so that per-item tables can be vectors.
+#[derive(Clone, Debug, Default)]
 pub struct ItemIndex {
-    ids: Vec<ItemId>,
-    /// For each system, the position of its first item.
-    system_starts: Vec<usize>,
-    /// The positions, by the items' ids, which are hashes already. It is never iterated.
+    slots: Vec<Slot>,
+    /// By system, then by item: its slot.
+    by_ref: Vec<Vec<u32>>,
+    /// The slots in use, by the items' ids, which are hashes already. It is never iterated.
     by_id: HashTable<u32>,
+    /// The slots of items that were removed.
+    free: Vec<u32>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Slot {
+    id: ItemId,
+    system: u32,
+    item: u32,
+}
+
+impl Slot {
+    const fn new(id: ItemId, at: ItemRef) -> Self {
+        Self { id, system: at.system as u32, item: at.item as u32 }
+    }
 }
 
 impl ItemIndex {
-    /// The items of `config`, in listed order.
+    /// The items of `config`, numbered in listed order.
     #[must_use]
     pub fn new(config: &Config) -> Self {
-        let mut ids = Vec::with_capacity(config.item_count());
-        let mut system_starts = Vec::new();
-        for system in &config.systems {
-            system_starts.push(ids.len());
-            ids.extend(system.items.iter().map(|item| item.id));
+        Self::of_model(&config.into())
+    }
+
+    /// Like [`Self::new`], for a model.
+    pub(crate) fn of_model(config: &Model) -> Self {
+        let mut index = Self::default();
+        index.apply(&IndexMap::between(&config.with_systems(Vec::new()), config), config);
+        index
+    }
+
+    /// Follows a change to the config `new`. Returns the slots of the removed items with their ids.
+    /// These slots may belong to added items already.
+    pub(crate) fn apply(&mut self, to: &IndexMap, new: &Model) -> Vec<(usize, ItemId)> {
+        let mut vacated = Vec::new();
+        for removed in to.removed_items() {
+            let slot = self.at(*removed);
+            let id = self.id(slot);
+            if let Ok(entry) = self.by_id.find_entry(id.0, |other| *other as usize == slot) {
+                entry.remove();
+            }
+            self.free.push(slot as u32);
+            vacated.push((slot, id));
         }
 
-        let mut by_id = HashTable::with_capacity(ids.len());
-        for (at, id) in (0..).zip(&ids) {
-            by_id.insert_unique(id.0, at, |at| ids[*at as usize].0);
+        let Self { slots, by_ref, by_id, free } = self;
+        let added: usize = to.origins().map(|(_, changes)| changes.added().len()).sum();
+        reserve_sparingly(slots, added.saturating_sub(free.len()));
+        to.rows_of_items(by_ref, |at| {
+            let slot = Slot::new(new.systems[at.system].items[at.item].id, at);
+            let number = free.pop().unwrap_or(slots.len() as u32);
+            match slots.get_mut(number as usize) {
+                Some(vacant) => *vacant = slot,
+                None => slots.push(slot),
+            }
+            by_id.insert_unique(slot.id.0, number, |other| slots[*other as usize].id.0);
+            number
+        });
+
+        if !to.keeps_items() {
+            for (system, row) in by_ref.iter().enumerate() {
+                for (item, number) in row.iter().enumerate() {
+                    let slot = &mut slots[*number as usize];
+                    *slot = Slot::new(slot.id, ItemRef { system, item });
+                }
+            }
         }
-        Self { ids, system_starts, by_id }
+        vacated
     }
 
     /// The number of items.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.ids.len()
+        self.by_id.len()
     }
 
     /// True if there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.ids.is_empty()
+        self.by_id.is_empty()
     }
 
-    /// Position of an item.
+    /// The slot of an item.
     #[must_use]
     pub fn at(&self, item: ItemRef) -> usize {
-        self.system_starts[item.system] + item.item
+        self.by_ref[item.system][item.item] as usize
     }
 
-    /// The item at a position.
+    /// The item in a slot.
     #[must_use]
     pub fn item(&self, at: usize) -> ItemRef {
-        let system = self.system_starts.partition_point(|start| *start <= at) - 1;
-        ItemRef { system, item: at - self.system_starts[system] }
+        let Slot { system, item, .. } = self.slots[at];
+        ItemRef { system: system as usize, item: item as usize }
     }
 
-    /// Position of the item with this id.
+    /// The slot of the item with this id.
     #[must_use]
     pub fn find(&self, id: ItemId) -> Option<usize> {
-        self.by_id.find(id.0, |at| self.ids[*at as usize] == id).map(|at| *at as usize)
+        self.by_id.find(id.0, |at| self.slots[*at as usize].id == id).map(|at| *at as usize)
     }
 
-    /// The id of the item at a position.
+    /// The id of the item in a slot.
     #[must_use]
     pub fn id(&self, at: usize) -> ItemId {
-        self.ids[at]
+        self.slots[at].id
     }
 }

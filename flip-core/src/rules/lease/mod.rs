@@ -19,6 +19,7 @@
 //! `holder` and `voter` have the two sides, and `node::leases` connects them to messages and
 //! timers.
 
+mod by_slot;
 mod clock_drift;
 mod holder;
 mod item_index;
@@ -41,6 +42,7 @@ use crate::base::hash::{HashContext, finalize_u64};
 use crate::base::id::ItemId;
 pub use crate::base::limits::MAX_KERNEL_EXPIRY_DELAY;
 use crate::base::time::Time;
+use crate::config::ItemStore;
 use crate::config::{Config, System};
 use crate::io::Lifetime;
 
@@ -78,6 +80,11 @@ impl ClaimEpoch {
         self.session == other.session && self.counter > other.counter
     }
 
+    /// Returns whether this is the same claim, or a later one of the same process.
+    const fn covers(self, other: Self) -> bool {
+        self.session == other.session && self.counter >= other.counter
+    }
+
     /// Returns the share of this claim on `item` in the digest of a set of claims.
     fn digest(self, item: ItemId) -> u64 {
         static CONTEXT: HashContext = HashContext::new("flip lease v1");
@@ -91,14 +98,14 @@ impl ClaimEpoch {
 /// The longest lease for which a server with this config may ask. A host without a fence may ask
 /// for [`UNFENCED_LEASE_TTL`], and no server knows whether another host has a fence.
 #[must_use]
-pub fn max_requested_lease(config: &Config) -> Duration {
+pub fn max_requested_lease(config: &Config<impl ItemStore>) -> Duration {
     config.lease.max(UNFENCED_LEASE_TTL)
 }
 
 /// Returns whether a voter has to store the length of its leases before it grants one. Without a
 /// `stored` length, its next run waits for [`UNFENCED_LEASE_TTL`] at least.
 #[must_use]
-pub fn must_store_lease(stored: Option<Duration>, config: &Config) -> bool {
+pub fn must_store_lease(stored: Option<Duration>, config: &Config<impl ItemStore>) -> bool {
     let needs_leases = config.systems.iter().any(System::has_leases);
     needs_leases && stored.unwrap_or(UNFENCED_LEASE_TTL) < config.lease
 }

@@ -68,13 +68,6 @@ impl SharedDeadline {
         self.detached.remove(&at);
     }
 
-    /// Follows the items to their positions in a new config.
-    pub(crate) fn reindex_items(&mut self, new_position: impl Fn(usize) -> Option<usize>) {
-        for claims in self.attached.values_mut().chain([&mut self.detached]) {
-            *claims = claims.iter().copied().filter_map(&new_position).collect();
-        }
-    }
-
     /// Gives each granter its new position, or drops it because its grants no longer count.
     pub(crate) fn map_granters(&mut self, new_position: impl Fn(usize) -> Option<usize>) {
         for (granters, mut group) in std::mem::take(&mut self.attached) {

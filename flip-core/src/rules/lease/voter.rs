@@ -17,10 +17,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use super::by_slot::BySlot;
 use super::{ClaimEpoch, promise_duration, quarantine_duration};
 use crate::base::id::ItemId;
 use crate::base::time::Time;
-use crate::config::index_map::{IndexMap, reindex_item_vec};
+use crate::config::index_map::IndexMap;
 
 /// All promises of one voter. Nodes are positions in the server list. An item is given by its
 /// position `at` in an [`ItemIndex`](super::ItemIndex), and by its `id` where a digest needs that.
@@ -39,10 +40,10 @@ pub struct LeaseVoter {
     /// Until then, nothing new is promised, because the voter set has changed (R9).
     no_new_grants_until: Time,
     /// The last promise of each item, which may have expired.
-    promises: Vec<Option<LeasePromise>>,
+    promises: BySlot<LeasePromise>,
     /// The newest release of each item, as the node and its claim. A claim from before it that
     /// arrives late is not granted.
-    released: Vec<Option<(usize, ClaimEpoch)>>,
+    released: BySlot<(usize, ClaimEpoch)>,
     by_holder: BTreeMap<usize, HolderPromises>,
     /// The ends of promises to servers that the config has dropped. Only time ends them.
     orphaned: BTreeMap<ItemId, Time>,
@@ -114,17 +115,17 @@ pub enum ClaimDecision {
 }
 
 impl LeaseVoter {
-    /// Creates a voter that has just started and may have forgotten promises, for `items` items and
-    /// leases of `lease`.
+    /// Creates a voter that has just started and may have forgotten promises, for leases of `lease`.
+    /// `_items`, the number of items, is unused.
     #[must_use]
-    pub fn new(items: usize, lease: Duration, now: Time) -> Self {
+    pub fn new(_items: usize, lease: Duration, now: Time) -> Self {
         Self {
             quarantined_until: now + quarantine_duration(lease),
             skips_quarantine: false,
             persistent: true,
             no_new_grants_until: Time::ZERO,
-            promises: vec![None; items],
-            released: vec![None; items],
+            promises: BySlot::default(),
+            released: BySlot::default(),
             by_holder: BTreeMap::new(),
             orphaned: BTreeMap::new(),
         }
@@ -150,42 +151,35 @@ impl LeaseVoter {
         (items, at): (usize, &impl Fn(usize) -> Option<usize>),
         id: impl Fn(usize) -> ItemId,
     ) {
-        for before in 0..self.promises.len() {
-            let is_item_gone = at(before).is_none();
-            let orphan = self.promises[before].filter(|promised| to.server(promised.to).is_none());
-            if is_item_gone {
-                self.orphaned.remove(&id(before));
-                self.forget(before, id(before));
-            } else if let Some(promised) = orphan {
-                self.orphaned.insert(id(before), self.until(&promised));
-                self.forget(before, id(before));
+        for before in (0..self.promises.len()).filter(|before| at(*before).is_none()) {
+            self.forget_item(before, id(before));
+        }
+        self.reindex_servers(to, id);
+
+        self.promises.reindex(items, at);
+        self.released.reindex(items, at);
+    }
+
+    /// Like [`Self::reindex`], if no item has moved.
+    pub(crate) fn reindex_servers(&mut self, to: &IndexMap, id: impl Fn(usize) -> ItemId) {
+        for at in 0..self.promises.len() {
+            let Some(promised) = self.promises[at] else { continue };
+            if to.server(promised.to).is_none() {
+                self.orphaned.insert(id(at), self.until(&promised));
+                self.forget(at, id(at));
             }
         }
 
-        let Self {
-            quarantined_until: _,
-            skips_quarantine: _,
-            persistent: _,
-            no_new_grants_until: _,
-            promises,
-            released,
-            by_holder,
-            orphaned: _,
-        } = self;
+        self.promises.update(|promised| Some(LeasePromise { to: to.server(promised.to)?, ..promised }));
+        self.released.update(|(by, epoch)| Some((to.server(by)?, epoch)));
+        to.by_server(&mut self.by_holder);
+    }
 
-        reindex_item_vec(promises, items, at);
-        for promised in promises {
-            *promised = promised.and_then(|LeasePromise { to: server, epoch, until }| {
-                Some(LeasePromise { to: to.server(server)?, epoch, until })
-            });
-        }
-
-        reindex_item_vec(released, items, at);
-        for released in released {
-            *released = released.and_then(|(by, epoch)| Some((to.server(by)?, epoch)));
-        }
-
-        to.by_server(by_holder);
+    /// Drops all that is known of an item, whose promise must have ended.
+    pub(crate) fn forget_item(&mut self, at: usize, id: ItemId) {
+        self.orphaned.remove(&id);
+        self.forget(at, id);
+        self.released.take(at);
     }
 
     /// Records that the voter set has changed. A holder may keep its promises of the earlier
@@ -204,7 +198,7 @@ impl LeaseVoter {
     #[must_use]
     pub fn owes(&self, to: usize, now: Time) -> bool {
         self.by_holder.get(&to).is_some_and(|set| set.digest != 0)
-            && self.promises.iter().flatten().any(|promised| promised.to == to && now < self.until(promised))
+            && self.promises.values().any(|promised| promised.to == to && now < self.until(promised))
     }
 
     /// Returns the rest of the quarantine, during which nothing is promised.
@@ -286,12 +280,12 @@ impl LeaseVoter {
     /// Returns whether a claim arrives late: its process has released it, or has claimed the item
     /// again since.
     fn is_stale(&self, at: usize, by: usize, epoch: ClaimEpoch) -> bool {
-        let is_released = self.released[at]
-            .is_some_and(|(node, released)| node == by && (released == epoch || released.follows(epoch)));
+        let is_released =
+            self.released[at].is_some_and(|(node, released)| node == by && released.covers(epoch));
         let is_replaced =
             self.promises[at].is_some_and(|promised| promised.to == by && promised.epoch.follows(epoch));
         let released_up_to = self.by_holder.get(&by).and_then(|set| set.released_up_to);
-        is_released || is_replaced || released_up_to.is_some_and(|last| last == epoch || last.follows(epoch))
+        is_released || is_replaced || released_up_to.is_some_and(|last| last.covers(epoch))
     }
 
     /// Node `to` renews everything that it believes to be promised to it. Returns true if this
@@ -333,9 +327,8 @@ impl LeaseVoter {
             self.released[at] = Some((by, epoch));
         }
 
-        let ends_promise = self.promises[at].is_some_and(|promised| {
-            promised.to == by && (promised.epoch == epoch || epoch.follows(promised.epoch))
-        });
+        let ends_promise =
+            self.promises[at].is_some_and(|promised| promised.to == by && epoch.covers(promised.epoch));
         if ends_promise {
             self.forget(at, id);
         }
@@ -350,14 +343,12 @@ impl LeaseVoter {
         ids: impl Fn(usize) -> ItemId,
     ) -> Vec<usize> {
         let set = self.by_holder.entry(by).or_default();
-        if set.released_up_to.is_some_and(|known| known == last || known.follows(last)) {
+        if set.released_up_to.is_some_and(|known| known.covers(last)) {
             return Vec::new();
         }
         set.released_up_to = Some(last);
 
-        let is_ended = |promised: LeasePromise| {
-            promised.to == by && (promised.epoch == last || last.follows(promised.epoch))
-        };
+        let is_ended = |promised: LeasePromise| promised.to == by && last.covers(promised.epoch);
         let ended: Vec<_> =
             (0..self.promises.len()).filter(|at| self.promises[*at].is_some_and(is_ended)).collect();
         for at in &ended {
@@ -399,7 +390,7 @@ impl LeaseVoter {
 
     /// Ends the promise of an item, so that no renewal extends it.
     pub(crate) fn forget(&mut self, at: usize, id: ItemId) {
-        if let Some(promised) = self.promises[at].take()
+        if let Some(promised) = self.promises.take(at)
             && let Some(set) = self.by_holder.get_mut(&promised.to)
         {
             let share = promised.epoch.digest(id);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::{CheckRef, ItemRef};
-use crate::config::{Config, Item};
+use crate::config::{Model, ModelItem};
 use crate::interface::HostProblem;
 
 /// The faults of the services on a machine. By default, there are none.
@@ -32,12 +32,12 @@ pub(in crate::sim) enum CheckFailure {
 
 impl Services {
     /// Returns the problems of those items whose interface is missing.
-    pub(super) fn inspect(&self, config: &Config, items: impl Iterator<Item = ItemRef>) -> Vec<HostProblem> {
+    pub(super) fn inspect(&self, config: &Model, items: impl Iterator<Item = ItemRef>) -> Vec<HostProblem> {
         let lacking = items.filter(|at| uses_one_of(config.item_at(*at), &self.missing_interfaces));
         lacking.map(|item| HostProblem { item, reason: "no such interface".into(), is_fatal: true }).collect()
     }
 
-    pub(super) fn can_bring_up(&self, item: &Item) -> bool {
+    pub(super) fn can_bring_up(&self, item: &ModelItem) -> bool {
         !uses_one_of(item, &self.missing_interfaces) && !uses_one_of(item, &self.broken_interfaces)
     }
 
@@ -47,7 +47,7 @@ impl Services {
     }
 }
 
-fn uses_one_of(item: &Item, interfaces: &BTreeSet<&str>) -> bool {
+fn uses_one_of(item: &ModelItem, interfaces: &BTreeSet<&str>) -> bool {
     let mut addresses = item.ip.iter().flat_map(|ip| &ip.parts);
     !interfaces.is_empty() && addresses.any(|address| interfaces.contains(&*address.interface.to_string()))
 }

@@ -285,8 +285,7 @@ impl Orchestrator {
         for machine in self.members() {
             let node = machine.node.as_ref()?;
             for other in self.members() {
-                let is_up =
-                    node.config().servers.with_id(&other.name).is_some_and(|at| node.view().is_up(at));
+                let is_up = node.model().servers.with_id(&other.name).is_some_and(|at| node.view().is_up(at));
                 if !is_up {
                     return Some(format!("{} does not see {}", machine.name, other.name));
                 }

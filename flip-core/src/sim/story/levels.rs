@@ -56,7 +56,10 @@ impl Story {
             let parts = &node.parts;
             let is_old =
                 |server, item| parts.items.fault_on(&parts.base, server, item) == Some(FaultKind::Old);
-            if self.config.item_refs().any(|item| (0..self.plan.workers).any(|server| is_old(server, item))) {
+            if crate::config::Model::from(&self.config)
+                .item_refs()
+                .any(|item| (0..self.plan.workers).any(|server| is_old(server, item)))
+            {
                 continue;
             }
 

@@ -1,12 +1,13 @@
 //! Plays the hooks, health checks and probes of the hosts, and records what they have done.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::{MS, Pending, TestCluster};
 use crate::base::event::Reason;
 use crate::base::time::Time;
-use crate::config::{Config, Item};
+use crate::config::{Model, ModelItem};
 use crate::interface::{Effect, HostProblem, NodeInput};
 use crate::io::{CheckCall, CheckFault, HookAction, HookCall, Neighbour};
 
@@ -154,7 +155,7 @@ impl TestCluster {
         match effect {
             Effect::Config(config) => {
                 self.report_missing_interfaces(at, &config);
-                self.hosts[at].config = config;
+                self.hosts[at].config = Arc::new(config.to_config());
             }
             Effect::Event(event) => self.events.push((at, event)),
             Effect::Message { from, topic, data } => self.effects.messages[at].push((from, topic, data)),
@@ -195,7 +196,7 @@ impl TestCluster {
     }
 
     /// Returns the problem of an item whose interface a host lacks.
-    fn missing_interface(&self, at: usize, item: &Item) -> Option<String> {
+    fn missing_interface(&self, at: usize, item: &ModelItem) -> Option<String> {
         let mut names = item.ip.iter().flat_map(|ip| &ip.parts).map(|part| part.interface.to_string());
         let name =
             names.find(|name| self.effects.missing_interfaces.iter().any(|it| *it == (at, name.as_str())))?;
@@ -203,9 +204,9 @@ impl TestCluster {
     }
 
     /// Reports the items of a new config whose interface a host lacks, as the `ip` system does.
-    fn report_missing_interfaces(&mut self, at: usize, config: &Config) {
+    fn report_missing_interfaces(&mut self, at: usize, config: &Model) {
+        let before = Model::from(&*self.hosts[at].config);
         for item in config.item_refs().filter(|item| config.takes_part(config.me, item.system)) {
-            let before = &self.hosts[at].config;
             let is_new = !before.has_item(item) || before.item_at(item).ip != config.item_at(item).ip;
             if is_new && let trouble @ Some(_) = self.missing_interface(at, config.item_at(item)) {
                 self.schedule(at, Duration::ZERO, Pending::Input(NodeInput::Usable { item, trouble }));

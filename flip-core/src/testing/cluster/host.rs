@@ -159,7 +159,7 @@ impl TestCluster {
         let Host { config, disk, .. } = &self.hosts[at];
         let generation = Start::next_generation(disk.generation, 0);
         let setup = NodeSetup {
-            config: Arc::clone(config),
+            config: Arc::new((&**config).into()),
             seed: self.rng.random(),
             generation,
             wall_clock_ms: generation,
@@ -245,7 +245,7 @@ impl TestCluster {
         }
 
         host.addrs = std::iter::once(own.addr).chain(own.more.iter().copied()).collect();
-        host.config = Arc::clone(&setup.config);
+        host.config = Arc::new(setup.config.to_config());
         host.state = HostState::Running;
         self.nodes.0[at] = Some(Node::restore(setup, self.now));
     }

@@ -152,7 +152,7 @@ impl TestCluster {
         let items = ["job".to_owned()];
         let singleton =
             Declaration { name: "job", kind: DeclarationKind::Singleton, items: &items, replaces: None };
-        let edits = singleton.edits(self.node(at).config(), EditScope::Missing).expect("no conflict");
+        let edits = singleton.edits(self.node(at).model(), EditScope::Missing).expect("no conflict");
         self.command(at, Command::from_edits(edits, false)).expect("the declaration is accepted");
     }
 

@@ -5,10 +5,10 @@
 
 use std::sync::atomic::Ordering;
 
-use flip_core::config::Config;
 use flip_core::event::{ItemState, Refusal};
+use flip_core::internal::{HealthGauges, Model};
 use flip_core::node::Gauges;
-use flip_core::status::{ExposureCause, MemberState, Status};
+use flip_core::status::{ExposureCause, HealthLevel, MemberState};
 use flip_core::{Node, Time};
 use prometheus_client::encoding::text;
 use prometheus_client::metrics::gauge::Gauge;
@@ -86,16 +86,15 @@ impl Metrics {
     }
 
     fn collect_gauges(&self, node: &Node, now: Time) {
-        let status = node.status(now);
-        let gauges = node.gauges_given(status.exposed.as_deref().unwrap_or_default(), now);
+        let HealthGauges { gauges, level, failing_pools } = node.health_gauges(now);
         self.collect_members(node, &gauges, now);
-        self.collect_items(node.config(), &gauges);
-        self.collect_health(node, &status);
+        self.collect_items(node.model(), &gauges);
+        self.collect_health(node, level, &failing_pools);
         self.collect_config(node);
     }
 
     fn collect_members(&self, node: &Node, gauges: &Gauges, now: Time) {
-        let config = node.config();
+        let config = node.model();
         for (state, name) in MEMBER_STATES {
             let count = gauges.members.iter().filter(|member| **member == state).count();
             set_labeled_gauge(&self.series.members, &[("state", name)], count);
@@ -117,7 +116,7 @@ impl Metrics {
         self.view_divergence.set(node.diverged_for(now).as_secs_f64());
     }
 
-    fn collect_items(&self, config: &Config, gauges: &Gauges) {
+    fn collect_items(&self, config: &Model, gauges: &Gauges) {
         // The config may have changed, so the series of removed servers must go.
         self.series.items.clear();
         for server in 0..gauges.members.len() {
@@ -140,18 +139,18 @@ impl Metrics {
         set_gauge(&self.series.draining_connections, gauges.older_connections as usize);
     }
 
-    fn collect_health(&self, node: &Node, status: &Status) {
-        self.series.health_level.set(status.level().code().into());
+    fn collect_health(&self, node: &Node, level: HealthLevel, failing_pools: &[String]) {
+        self.series.health_level.set(level.code().into());
 
         self.series.pool_failing.clear();
-        for system in node.config().systems.iter().filter(|system| system.hooks.pool.is_some()) {
-            let is_failing = status.failing_pools().any(|(name, _)| name == system.name);
+        for system in node.model().systems.iter().filter(|system| system.hooks.pool.is_some()) {
+            let is_failing = failing_pools.contains(&system.name);
             set_labeled_gauge(&self.series.pool_failing, &[("system", &system.name)], is_failing.into());
         }
     }
 
     fn collect_config(&self, node: &Node) {
-        let hash = format!("{:016x}", node.content_hash());
+        let hash = format!("{:016x}", node.portable_content_hash());
         self.series.config_info.clear();
         set_labeled_gauge(&self.series.config_info, &[("hash", &hash)], 1);
 

@@ -160,7 +160,8 @@ impl Observer<'_> {
     /// that role.
     pub(super) fn split_brain_hints(&self) -> Vec<OperatorHint> {
         let cx = &self.base.cx;
-        cx.item_refs()
+        cx.config
+            .checked_items()
             .filter(|at| cx.config.item_checks(*at).any(Check::requires_primary))
             .filter_map(|at| self.split_brain_hint(at))
             .collect()

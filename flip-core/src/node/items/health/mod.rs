@@ -37,9 +37,10 @@ use crate::base::fitness::Fitness;
 use crate::base::id::{CheckRef, ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::{Time, millis};
+use crate::config::ItemProperty;
 use crate::config::checks::PassesOn;
 use crate::config::index_map::IndexMap;
-use crate::config::{Check, Config, System, WhenAllFail};
+use crate::config::{Check, Model, ModelSystem, WhenAllFail};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -52,8 +53,8 @@ pub(crate) struct HealthChecks {
     trackers: Vec<CheckTracker>,
     /// By system, the checks of the whole system, as indices in `trackers`.
     systems: Vec<Range<usize>>,
-    /// By system, then by item, the checks of the single item.
-    items: Vec<Vec<Range<usize>>>,
+    /// The checks of each item that has its own.
+    items: BTreeMap<ItemRef, Range<usize>>,
     /// The runs that have not ended, by id, each with the index of its check in `trackers`.
     running: BTreeMap<u64, usize>,
     /// Checks that are due, but have to wait because too many run.
@@ -68,17 +69,16 @@ pub(crate) struct HealthChecks {
 
 impl HealthChecks {
     /// Returns the checks of a config, none of which has run.
-    pub(crate) fn new(config: &Config, now: Time) -> Self {
+    pub(crate) fn new(config: &Model, now: Time) -> Self {
         let mut health = Self { next_id: 1, ..Self::default() };
         for (system, spec) in config.systems.iter().enumerate() {
             let of_system = health.add_checks(config, system, None, now);
             health.systems.push(of_system);
 
-            let mut of_items = Vec::with_capacity(spec.items.len());
-            for item in 0..spec.items.len() {
-                of_items.push(health.add_checks(config, system, Some(item), now));
+            for (item, _) in spec.items.with(ItemProperty::Checked) {
+                let of_item = health.add_checks(config, system, Some(item), now);
+                health.items.insert(ItemRef { system, item }, of_item);
             }
-            health.items.push(of_items);
         }
 
         health.warming_up = !health.trackers.is_empty();
@@ -87,7 +87,7 @@ impl HealthChecks {
 
     /// Adds the checks of an item, or of the whole system, if this server takes part in the system.
     /// Returns their positions in `trackers`.
-    fn add_checks(&mut self, config: &Config, system: usize, item: Option<usize>, now: Time) -> Range<usize> {
+    fn add_checks(&mut self, config: &Model, system: usize, item: Option<usize>, now: Time) -> Range<usize> {
         let spec = &config.systems[system];
         let checks = item.map_or(&spec.checks, |item| &spec.items[item].checks);
         self.has_checks |= !checks.is_empty();
@@ -112,7 +112,7 @@ impl HealthChecks {
     pub(crate) fn reindex(
         &mut self,
         to: &IndexMap,
-        config: &Config,
+        config: &Model,
         now: Time,
     ) -> (Vec<Option<usize>>, Vec<usize>) {
         let Self { trackers, systems: _, items: _, running, waiting, next_id, has_checks: _, warming_up } =
@@ -150,7 +150,7 @@ impl HealthChecks {
             return Some(self.systems[to.system(former.system)?].clone());
         };
         let at = to.item(ItemRef { system: former.system, item })?;
-        Some(self.items[at.system][at.item].clone())
+        self.items.get(&at).cloned()
     }
 
     /// Returns the checks on which an item depends here.
@@ -160,7 +160,7 @@ impl HealthChecks {
 
     /// Returns the positions of those checks in `trackers`.
     fn check_indices(&self, at: ItemRef) -> impl Iterator<Item = usize> + use<> {
-        self.systems[at.system].clone().chain(self.items[at.system][at.item].clone())
+        self.systems[at.system].clone().chain(self.items.get(&at).cloned().unwrap_or_default())
     }
 
     /// Returns the state of each of those checks.
@@ -254,7 +254,7 @@ impl FlapCount {
 }
 
 impl CheckTracker {
-    fn new(system: &System, at: CheckRef, spec: &Check, now: Time) -> Self {
+    fn new(system: &ModelSystem, at: CheckRef, spec: &Check, now: Time) -> Self {
         Self {
             at,
             spec: spec.clone(),
@@ -326,7 +326,7 @@ impl CheckTracker {
 /// check's own item if it has commands that start its service on the holder (`first`), or else the
 /// item whose address the check connects to. `item` is none for a check of the whole system. Only
 /// the holder runs such a check, and the other servers count as fit.
-fn required_item(system: &System, item: Option<usize>, check: &Check) -> Option<usize> {
+fn required_item(system: &ModelSystem, item: Option<usize>, check: &Check) -> Option<usize> {
     if item.is_some_and(|item| !system.items[item].first.is_empty()) {
         return item;
     }

@@ -127,7 +127,7 @@ fn the_fault_of_an_item_ends_with_its_old_form() {
     cluster.run(MS(1000));
     assert_eq!(cluster.holders(), [2]);
     for node in 0..3 {
-        let mut config = Config::clone(&cluster.nodes[node].parts.base.cx.config);
+        let mut config = Config::clone(cluster.nodes[node].config());
         config.systems[0].items[0].ip = IpItem::parse("10.0.0.9", &Interface::Auto).ok();
         cluster.adopt(node, config);
     }

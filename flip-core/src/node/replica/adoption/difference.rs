@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use crate::config::{Config, item_positions};
+use crate::config::{ItemList, Model};
 use crate::node::items::host_items::abbreviated_list;
 
 /// Largest number of names of one kind in a description.
 const MAX_LISTED_NAMES: usize = 4;
 
 /// Describes the difference between two configs for the operator.
-pub(super) fn describe_difference(old: &Config, new: &Config) -> String {
+pub(super) fn describe_difference(old: &Model, new: &Model) -> String {
     let mut parts = Vec::new();
     for (kind, added, removed) in [
         ("server", missing_servers(new, old), missing_servers(old, new)),
@@ -33,7 +33,7 @@ pub(super) fn describe_difference(old: &Config, new: &Config) -> String {
 }
 
 /// Describes the host names that resolve to another address.
-fn describe_resolved_changes(old: &Config, new: &Config) -> Vec<String> {
+fn describe_resolved_changes(old: &Model, new: &Model) -> Vec<String> {
     let moved = new.hosts().filter_map(|(server, host)| {
         let after = &new.servers[server];
         let before = &old.servers[old.servers.with_id(&after.id)?];
@@ -45,27 +45,25 @@ fn describe_resolved_changes(old: &Config, new: &Config) -> Vec<String> {
 }
 
 /// Returns the ids of the servers of `config` that `other` does not have.
-fn missing_servers(config: &Config, other: &Config) -> BTreeSet<String> {
-    let known: BTreeSet<_> = other.servers.iter().map(|server| &server.id).collect();
-    config.servers.iter().map(|server| &server.id).filter(|id| !known.contains(id)).cloned().collect()
+fn missing_servers(config: &Model, other: &Model) -> BTreeSet<String> {
+    let positions = config.servers.iter().zip(config.servers.positions_in(&other.servers));
+    positions.filter(|(_, position)| position.is_none()).map(|(server, _)| server.id.clone()).collect()
 }
 
 /// Returns the names of the systems of `config` that `other` does not have.
-fn missing_systems(config: &Config, other: &Config) -> BTreeSet<String> {
+fn missing_systems(config: &Model, other: &Model) -> BTreeSet<String> {
     let known: BTreeSet<_> = other.systems.iter().map(|system| &system.name).collect();
     config.systems.iter().map(|system| &system.name).filter(|name| !known.contains(name)).cloned().collect()
 }
 
 /// Returns the items of `config` that `other` does not have, as `system/item`.
-fn missing_items(config: &Config, other: &Config) -> BTreeSet<String> {
+fn missing_items(config: &Model, other: &Model) -> BTreeSet<String> {
     let mut missing = BTreeSet::new();
     for system in &config.systems {
         let known = other.systems.iter().find(|known| known.name == system.name);
-        let positions = item_positions(&system.items, known.map_or(&[], |known| &known.items));
-        for (position, item) in positions.into_iter().zip(&system.items) {
-            if position.is_none() {
-                missing.insert(format!("{}/{}", system.name, item.name));
-            }
+        let known = known.map_or_else(ItemList::default, |known| known.items.clone());
+        for item in known.changes_to(&system.items).added() {
+            missing.insert(format!("{}/{}", system.name, system.items[*item].name));
         }
     }
     missing

@@ -21,7 +21,7 @@ use std::time::Duration;
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
-use crate::config::{Config, IsolationPolicy};
+use crate::config::{IsolationPolicy, Model};
 use crate::interface::HostProblem;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -100,7 +100,7 @@ impl ReplicaManager {
         &mut self,
         base: &mut LowerLayers,
         items: &mut Items,
-        inspected: &Arc<Config>,
+        inspected: &Arc<Model>,
         problems: Vec<HostProblem>,
     ) {
         let redefinitions = &mut self.adoption.redefinitions;

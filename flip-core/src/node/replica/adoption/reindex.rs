@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::Config;
 use crate::config::index_map::IndexMap;
+use crate::config::{DigestFormat, Model};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::channel::paths::PATH_REPORT_INTERVAL;
 use crate::node::items::Items;
@@ -15,7 +15,6 @@ use crate::node::items::base::LowerLayers;
 use crate::node::membership::verdict_quorums::VerdictQuorum;
 use crate::node::replica::ReplicaManager;
 use crate::node::replica::agreement::AgreedVoters;
-use crate::rules::lease::ItemIndex;
 
 impl ReplicaManager {
     /// Translates all positions in the state of this node from the config `old` to the new config,
@@ -25,7 +24,7 @@ impl ReplicaManager {
         base: &mut LowerLayers,
         items: &mut Items,
         index_map: &IndexMap,
-        old: &Config,
+        old: &Model,
     ) -> Vec<usize> {
         let config = Arc::clone(&base.cx.config);
         let LowerLayers { cx, members, gossip, leases } = base;
@@ -42,8 +41,10 @@ impl ReplicaManager {
         // config as it was handed in, which lacks the removed items that are still being released.
         let old_voters_hash =
             std::mem::replace(&mut cx.voters_hash, cx.voting.voters_hash(&self.adoption.wanted));
-        // The second hash is computed as an older release does it.
-        (cx.content_hash, cx.content_hash_of_a7e94e9) = self.adoption.wanted.content_hashes();
+        cx.content_hashes.update(&self.adoption.wanted);
+        if let Some(hash) = &mut cx.released_content_hash {
+            *hash = cx.content_hashes.in_format(DigestFormat::Listed);
+        }
         cx.config_changed_at = cx.now;
 
         self.replica.agreement.agreed_voters = cx.voting.set().map(|set| {
@@ -52,12 +53,8 @@ impl ReplicaManager {
         });
         self.follow_listed_voters(cx, leases, old);
 
-        // The index of the items is rebuilt only if the items have changed.
-        let old_index = if index_map.keeps_items() {
-            None
-        } else {
-            Some(std::mem::replace(&mut cx.item_index, ItemIndex::new(&config)))
-        };
+        // An added item may get the slot of a removed one, so the leases forget those at once.
+        leases.forget_items(&cx.item_index.apply(index_map, &config));
 
         // The channel is told which servers this node has heard itself. A server that is up only
         // according to others may have moved to another address meanwhile.
@@ -78,8 +75,7 @@ impl ReplicaManager {
         }
 
         gossip.reindex(index_map, &config, &cx.item_index);
-        let old_index = old_index.as_ref().unwrap_or(&cx.item_index);
-        leases.reindex(cx, index_map, old, old_index);
+        leases.reindex(cx, index_map, old);
         leases.apply_voter_set(cx);
         // Remember the addresses that have left their leased items, for as long as such a lease may
         // still run.
@@ -89,7 +85,10 @@ impl ReplicaManager {
 
         let (checks, new_checks) = items.reindex(index_map, (old, &config), cx.now);
         cx.has_health_checks = items.health.has_checks;
-        cx.timers.rename(|timer| timer.reindex(index_map, &checks));
+        let keeps_checks = checks.iter().enumerate().all(|(before, after)| *after == Some(before));
+        if !index_map.keeps_servers() || !index_map.keeps_items() || !keeps_checks {
+            cx.timers.rename(|timer| timer.reindex(index_map, &checks));
+        }
 
         // Look at the leases at once. If the new config has a longer lease, those that were granted
         // for the shorter time must be renewed before the new interval is over. Addresses may also

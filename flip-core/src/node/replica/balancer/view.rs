@@ -65,6 +65,10 @@ impl BalanceSource for NodeBalanceSource<'_> {
         holder
     }
 
+    fn away_items(&self, system: usize) -> impl Iterator<Item = usize> {
+        self.items.table.placement(system).away_items()
+    }
+
     fn has_warm_ups(&self) -> bool {
         self.warm_up.is_some()
     }
@@ -112,8 +116,9 @@ impl NodeBalanceSource<'_> {
     /// overloaded, or because further joins would make it outdated at once.
     fn expects_more_changes(&self) -> bool {
         let (cx, table) = (&self.base.cx, &self.items.table);
-        let mut without_stored_home = cx.item_refs().filter(|at| {
-            cx.config.item_at(*at).home.is_none() && is_balanced_in_rounds(&cx.config.systems[at.system])
+        let systems = cx.config.systems.iter().enumerate().filter(|(_, spec)| is_balanced_in_rounds(spec));
+        let mut without_stored_home = systems.flat_map(|(system, spec)| {
+            spec.items.without_home().into_iter().map(move |item| ItemRef { system, item })
         });
 
         // Without a stored home, an item's home depends on the list of members. If the item is
@@ -130,17 +135,16 @@ impl NodeBalanceSource<'_> {
     /// another server.
     fn has_move_under_way(&self) -> bool {
         let LowerLayers { cx, members, gossip, .. } = self.base;
-        let systems = cx.config.systems.iter().enumerate().filter(|(_, spec)| is_balanced_in_rounds(spec));
-        let mut items = systems
-            .flat_map(|(system, spec)| (0..spec.items.len()).map(move |item| ItemRef { system, item }));
+        let mut items = self.items.table.moving.iter().copied();
 
         items.any(|at| {
-            gossip
-                .facts
-                .reporters(cx.item_id(at))
-                .filter(|server| Some(*server) != self.holder(at) && members.view.is_up(*server))
-                .map(|server| self.base.published_state(server, at))
-                .any(|state| matches!(state, Some(ItemState::Active | ItemState::Releasing)))
+            is_balanced_in_rounds(&cx.config.systems[at.system])
+                && gossip
+                    .facts
+                    .reporters(cx.item_id(at))
+                    .filter(|server| Some(*server) != self.holder(at) && members.view.is_up(*server))
+                    .map(|server| self.base.published_state(server, at))
+                    .any(|state| matches!(state, Some(ItemState::Active | ItemState::Releasing)))
         })
     }
 }

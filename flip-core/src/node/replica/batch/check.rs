@@ -15,8 +15,8 @@ use std::sync::Arc;
 use super::{EditResults, StagedFile};
 use crate::catalog::balance::is_balanced_in_rounds;
 use crate::catalog::homes::{self, Receivers};
-use crate::catalog::{CatalogKey, CatalogTransaction, ComposedConfig, EntryWarning, describe_differences};
-use crate::config::{Config, System};
+use crate::catalog::{CatalogKey, CatalogTransaction, ComposedModel, EntryWarning, describe_differences};
+use crate::config::{Model, ModelSystem};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::admit::{AcceptedChange, Admission, TentativeChange};
 use crate::node::replica::{AnswerAfter, EditRequest, EditWaiter, Replica, RequestedChange, voter_edits};
@@ -25,10 +25,10 @@ use crate::node::replica::{AnswerAfter, EditRequest, EditWaiter, Replica, Reques
 pub(super) struct BatchDraft<'a> {
     pub(super) changes: &'a mut CatalogTransaction,
     /// The config before the batch.
-    pub(super) running: &'a Config,
+    pub(super) running: &'a Model,
     pub(super) staged: StagedFile,
     /// The config after the accepted requests; none if there are none.
-    pub(super) composed: Option<ComposedConfig>,
+    pub(super) composed: Option<ComposedModel>,
     pub(super) accepted: Vec<EditWaiter>,
     /// True if an accepted request has `--force`.
     pub(super) is_forced: bool,
@@ -157,7 +157,7 @@ impl Replica {
         }
     }
 
-    fn is_clean(&self, running: &Config, accepted: &AcceptedChange) -> bool {
+    fn is_clean(&self, running: &Model, accepted: &AcceptedChange) -> bool {
         // Until the cluster has its first voter set, even a request that changes no voter may have
         // to wait for that set.
         !self.agreement.awaits_first_voter_set
@@ -230,7 +230,7 @@ impl Replica {
     pub(in crate::node::replica) fn compose_tentative(
         &mut self,
         change: &mut TentativeChange<'_>,
-    ) -> Result<ComposedConfig, String> {
+    ) -> Result<ComposedModel, String> {
         let TentativeChange { start, staged, present, .. } = *change;
         let changes = &mut *change.changes;
 
@@ -248,7 +248,7 @@ impl Replica {
         // Otherwise the config is composed from scratch.
         let composed = match (&staged.local, self.applier.composed()) {
             (None, Some(composed)) => composed.after(&self.catalog, &self.local, changes.keys()),
-            (local, _) => ComposedConfig::new(&self.catalog, local.as_ref().unwrap_or(&self.local)),
+            (local, _) => ComposedModel::new(&self.catalog, local.as_ref().unwrap_or(&self.local)),
         };
         let mut composed = composed.map_err(|invalid| invalid.to_string())?;
 
@@ -270,12 +270,12 @@ impl Replica {
     fn store_new_homes(
         &mut self,
         changes: &mut CatalogTransaction,
-        running: &Config,
-        composed: &mut ComposedConfig,
+        running: &Model,
+        composed: &mut ComposedModel,
     ) {
         // New members get their share of the items with this edit, except in the systems of
         // programs that embed flip, where the balancer gives it to them later.
-        let receivers = |system: &System| {
+        let receivers = |system: &ModelSystem| {
             if self.has_balancer && is_balanced_in_rounds(system) {
                 Receivers::Nobody
             } else {
@@ -306,9 +306,9 @@ impl Replica {
         &'c self,
         changes: &CatalogTransaction,
         start: usize,
-        composed: &'c ComposedConfig,
+        composed: &'c ComposedModel,
     ) -> impl Iterator<Item = &'c EntryWarning> + use<'c> {
-        let known = self.applier.composed().map_or(&[][..], ComposedConfig::warnings);
+        let known = self.applier.composed().map_or(&[][..], ComposedModel::warnings);
         let mut changed: BTreeSet<CatalogKey> = changes.keys().skip(start).cloned().collect();
 
         // Warnings about the list `voters` may be wrong, because the voters may agree on another

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use super::Inspection;
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef, ServerHash};
-use crate::catalog::{CatalogTransaction, ComposedConfig, FileLayer};
-use crate::config::{CheckKind, Config};
+use crate::catalog::{CatalogTransaction, ComposedModel, FileLayer};
+use crate::config::{CheckKind, Model};
 use crate::interface::{HostProblem, ScriptRules};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -26,7 +26,7 @@ const MAX_REASON_CHARS: usize = 300;
 pub(in crate::node::replica) struct PendingAnswer {
     asker: ServerHash,
     id: u64,
-    config: Arc<Config>,
+    config: Arc<Model>,
     /// The items that the driver looks at.
     inspected: Vec<ItemRef>,
     /// What is known of the others.
@@ -35,7 +35,7 @@ pub(in crate::node::replica) struct PendingAnswer {
 
 /// A precheck, with the config that this server would get.
 pub(in crate::node::replica) struct ProposedConfig<'a> {
-    pub(in crate::node::replica) config: Arc<Config>,
+    pub(in crate::node::replica) config: Arc<Model>,
     pub(in crate::node::replica) items: &'a [u64],
     pub(in crate::node::replica) scripts: Option<Arc<dyn ScriptRules>>,
 }
@@ -160,7 +160,7 @@ impl ReplicaManager {
 
     /// Returns whether an item is active here, and a proposed config gives it no new definition.
     /// Whatever this host lacks then, the change is not to blame.
-    fn holds_unchanged(&self, base: &LowerLayers, items: &Items, proposed: &Config, at: ItemRef) -> bool {
+    fn holds_unchanged(&self, base: &LowerLayers, items: &Items, proposed: &Model, at: ItemRef) -> bool {
         let Some(here) = base.cx.find_item(proposed.item_at(at).id) else { return false };
         // Retired items come last, so the others have the same position in both configs.
         let configs = [&base.cx.config, &self.adoption.wanted];
@@ -169,7 +169,7 @@ impl ReplicaManager {
     }
 
     /// Returns why this server could not take an item, as far as it knows without the driver.
-    fn known_obstacle(&self, base: &LowerLayers, config: &Config, at: ItemRef) -> Option<String> {
+    fn known_obstacle(&self, base: &LowerLayers, config: &Model, at: ItemRef) -> Option<String> {
         let LowerLayers { cx, members, gossip, .. } = base;
         if members.leaving.is_some() || gossip.is_inactive(members, cx.config.me) {
             return Some("it is stopping or inactive".into());
@@ -228,7 +228,7 @@ impl ReplicaManager {
 
 impl Replica {
     /// Returns the config that this server would get by a change. The catalog stays as it is.
-    fn compose_proposal(&mut self, change: ProposedChange) -> Result<Arc<Config>, String> {
+    fn compose_proposal(&mut self, change: ProposedChange) -> Result<Arc<Model>, String> {
         let file = match change.file {
             Some((version, text)) => FileLayer::from_text(version, &text).ok_or("the file is unreadable")?,
             None => self.catalog.file().clone(),
@@ -244,7 +244,7 @@ impl Replica {
         }
         let composed = match self.applier.composed() {
             Some(composed) => composed.after(&self.catalog, &self.local, changes.keys()),
-            None => ComposedConfig::new(&self.catalog, &self.local),
+            None => ComposedModel::new(&self.catalog, &self.local),
         };
 
         changes.rollback_to(&mut self.catalog, 0);
@@ -278,9 +278,9 @@ impl Answer {
 }
 
 /// Returns whether an item has the same hooks and checks in two configs.
-fn is_same(old: &Config, old_at: ItemRef, new: &Config, new_at: ItemRef) -> bool {
+fn is_same(old: &Model, old_at: ItemRef, new: &Model, new_at: ItemRef) -> bool {
     let system = &new.systems[new_at.system];
     old.systems[old_at.system].is_same_for_hooks(system)
-        && system.are_items_same_for_hooks(old.item_at(old_at), new.item_at(new_at))
+        && system.are_specs_same_for_hooks(old.item_at(old_at), new.item_at(new_at))
         && old.item_checks(old_at).eq(new.item_checks(new_at))
 }

@@ -1,6 +1,7 @@
 //! Nodes whose configs differ.
 
 use super::*;
+use crate::config::DigestFormat;
 use crate::testing::cluster::TestProtocol;
 
 /// Returns a config with three servers and their items in another order, so that each item belongs
@@ -246,9 +247,9 @@ fn who_was_removed_while_it_was_away_lets_go_when_it_is_back() {
 #[test]
 fn a_server_of_release_a7e94e9_sees_the_same_config() {
     let mut net = start("abc", &["x", "y"], |config| config.lease = config.timing.lease());
-    let old = &mut net.nodes[0].parts.base.cx;
-    assert_ne!(old.content_hash, old.content_hash_of_a7e94e9);
-    old.content_hash = old.content_hash_of_a7e94e9;
+    let old = &mut net.nodes[0].parts.base.cx.content_hashes;
+    assert_ne!(old.in_format(DigestFormat::Listed), old.in_format(DigestFormat::A7e94e9));
+    old.know_only(DigestFormat::A7e94e9);
     net.run(SECOND);
     net.events.clear();
     net.run(SECOND * 20);
@@ -256,7 +257,10 @@ fn a_server_of_release_a7e94e9_sees_the_same_config() {
     assert!(!net.events.iter().any(|(_, event)| matches!(event, Event::ConfigDiffers { .. })));
     // The others keep their own digest among themselves.
     let cx = &net.nodes[1].parts.base.cx;
-    assert_eq!(net.nodes[1].parts.base.members.content_hash_for(cx, 2), cx.content_hash);
+    assert_eq!(
+        net.nodes[1].parts.base.members.content_hash_for(cx, 2),
+        cx.content_hashes.in_format(DigestFormat::Listed)
+    );
 }
 
 #[test]

@@ -1,0 +1,138 @@
+//! The *model*: the form in which a running node holds its config.
+//!
+//! A [`Config`] keeps its items in vectors of large structs, so each change of a running cluster
+//! would copy them all. A [`Model`] has the same settings, but its items are in an [`ItemList`],
+//! which consecutive models share as far as they are equal:
+//!
+//! ```text
+//!  file ──load──▶ Config ──▶ Model ──edit──▶ Model ──edit──▶ Model ──to_config──▶ Config
+//!                               └──ItemChanges──┘                      only for those who ask
+//! ```
+//!
+//! So a change costs what it changes, and [`ItemList::changes_to`] finds that out as cheaply.
+
+mod changes;
+mod id_index;
+mod item;
+mod list;
+#[cfg(test)]
+mod tests;
+
+pub use self::changes::ItemChanges;
+pub(crate) use self::changes::reserve_sparingly;
+pub use self::item::{ItemProperty, ItemSpec, ModelItem};
+pub use self::list::{ItemList, item_visits};
+use super::{Check, Config, Executable, IpItem, IsolationPolicy, Item, ItemPolicy, System};
+use crate::base::id::ItemId;
+
+/// A config as a running node holds it.
+pub type Model = Config<ItemList>;
+
+/// A system of a [`Model`].
+pub type ModelSystem = System<ItemList>;
+
+/// The items of a system, in either form. It lets one function serve a [`Config`] and a [`Model`].
+pub trait ItemStore: Clone {
+    /// Returns the number of items.
+    fn count(&self) -> usize;
+
+    /// Returns the item at a position.
+    fn view(&self, at: usize) -> Option<ItemView<'_>>;
+
+    /// Returns whether an item has this policy.
+    fn has_policy(&self, isolated: IsolationPolicy) -> bool;
+
+    /// Returns all items, in listed order.
+    fn views(&self) -> impl Iterator<Item = ItemView<'_>> {
+        (0..self.count()).filter_map(|at| self.view(at))
+    }
+}
+
+/// The fields that functions for both forms read of an item.
+pub struct ItemView<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) id: ItemId,
+    pub(crate) policy: ItemPolicy,
+    pub(crate) checks: &'a [Check],
+    pub(crate) notify: Option<&'a Executable>,
+    pub(crate) ip: Option<&'a IpItem>,
+}
+
+impl ItemStore for Vec<Item> {
+    fn count(&self) -> usize {
+        self.len()
+    }
+
+    fn view(&self, at: usize) -> Option<ItemView<'_>> {
+        let Item { name, id, policy, checks, notify, ip, .. } = self.get(at)?;
+        Some(ItemView { name, id: *id, policy: *policy, checks, notify: notify.as_deref(), ip: ip.as_ref() })
+    }
+
+    fn has_policy(&self, isolated: IsolationPolicy) -> bool {
+        self.iter().any(|item| item.policy.isolated == isolated)
+    }
+}
+
+impl ItemStore for ItemList {
+    fn count(&self) -> usize {
+        self.len()
+    }
+
+    fn view(&self, at: usize) -> Option<ItemView<'_>> {
+        let ModelItem { name, id, spec, .. } = self.get(at)?;
+        let ItemSpec { policy, checks, notify, ip, .. } = &**spec;
+        Some(ItemView { name, id: *id, policy: *policy, checks, notify: notify.as_deref(), ip: ip.as_ref() })
+    }
+
+    fn has_policy(&self, isolated: IsolationPolicy) -> bool {
+        let leased = self.count_with(ItemProperty::Leased);
+        let taken = self.count_with(ItemProperty::TakenWithoutQuorum);
+        match isolated {
+            IsolationPolicy::Drop => leased > 0,
+            IsolationPolicy::Take => taken > 0,
+            IsolationPolicy::Keep => leased + taken < self.len(),
+        }
+    }
+}
+
+impl From<&Config> for Model {
+    fn from(config: &Config) -> Self {
+        let convert =
+            |system: &System| system.holding(system.items.iter().cloned().map(Into::into).collect());
+        config.holding(config.systems.iter().map(convert).collect())
+    }
+}
+
+impl From<Config> for Model {
+    fn from(mut config: Config) -> Self {
+        let convert = |mut system: System| {
+            let items = std::mem::take(&mut system.items);
+            system.holding(items.into_iter().map(Into::into).collect())
+        };
+        let systems = std::mem::take(&mut config.systems);
+        config.holding(systems.into_iter().map(convert).collect())
+    }
+}
+
+impl Model {
+    /// Returns the released form. That copies every item.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_config(&self) -> Config {
+        self.holding(self.systems.iter().map(ModelSystem::to_system).collect())
+    }
+}
+
+impl ModelSystem {
+    /// Returns whether the system or one of its items has a health check.
+    pub(crate) fn has_checks(&self) -> bool {
+        !self.checks.is_empty() || self.items.has_any(ItemProperty::Checked)
+    }
+
+    /// Returns the released form. That copies every item.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_system(&self) -> System {
+        self.holding(self.items.iter().map(ModelItem::to_item).collect())
+    }
+}

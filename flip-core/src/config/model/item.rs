@@ -1,0 +1,166 @@
+//! An item of a [`Model`](super::Model). Most items of a large system differ only in their names and
+//! homes, so they share all other settings.
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use crate::base::id::ItemId;
+use crate::config::{
+    Check, Executable, Failback, IpItem, IsolationPolicy, Item, ItemPolicy, PlacementConstraints,
+    StartStopCommands, constraints, ip,
+};
+
+/// An [`Item`] in a model, with the same fields. It dereferences to those that are shared.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ModelItem {
+    /// As [`Item::name`].
+    pub name: String,
+    /// As [`Item::id`].
+    pub id: ItemId,
+    pub(crate) home: Option<usize>,
+    pub(crate) stay: Option<usize>,
+    pub(crate) retired: bool,
+    pub(crate) spec: Arc<ItemSpec>,
+}
+
+/// The fields of an [`Item`] that are often equal throughout its system.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ItemSpec {
+    pub prefer: Option<usize>,
+    pub placing: Option<Arc<PlacementConstraints>>,
+    pub policy: ItemPolicy,
+    pub checks: Vec<Check>,
+    pub notify: Option<Arc<Executable>>,
+    pub of_pool: bool,
+    pub global: bool,
+    pub own: Option<serde_json::Map<String, serde_json::Value>>,
+    pub first: Arc<[StartStopCommands]>,
+    pub ip: Option<IpItem>,
+}
+
+/// A property by which an [`ItemList`](super::ItemList) counts its items. Code for such items then
+/// costs nothing in a system without any.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ItemProperty {
+    /// It has `"isolated": "drop"`.
+    Leased,
+    /// It has `"isolated": "take"`.
+    TakenWithoutQuorum,
+    /// It has health checks of its own.
+    Checked,
+    /// It does not go home by itself (`failback`), or stays elsewhere.
+    Sticky,
+    /// It has `prefer`, `servers` or `apart`.
+    Constrained,
+    /// It has addresses, or commands that run before those.
+    Addressed,
+    /// The catalog names its home.
+    Homed,
+    /// It has left the config, and is kept until it is released.
+    Retired,
+}
+
+impl ItemProperty {
+    pub(super) const ALL: [Self; 8] = [
+        Self::Leased,
+        Self::TakenWithoutQuorum,
+        Self::Checked,
+        Self::Sticky,
+        Self::Constrained,
+        Self::Addressed,
+        Self::Homed,
+        Self::Retired,
+    ];
+}
+
+impl Deref for ModelItem {
+    type Target = ItemSpec;
+
+    fn deref(&self) -> &ItemSpec {
+        &self.spec
+    }
+}
+
+impl From<Item> for ModelItem {
+    fn from(item: Item) -> Self {
+        let Item { name, id, home, stay, retired, .. } = item;
+        let Item { prefer, placing, policy, checks, notify, of_pool, global, own, first, ip, .. } = item;
+
+        let spec = ItemSpec { prefer, placing, policy, checks, notify, of_pool, global, own, first, ip };
+        Self { name, id, home, stay, retired, spec: Arc::new(spec) }
+    }
+}
+
+impl ModelItem {
+    /// Returns the released form.
+    #[must_use]
+    pub fn to_item(&self) -> Item {
+        let Self { name, id, home, stay, retired, spec } = self.clone();
+        let ItemSpec { prefer, placing, policy, checks, notify, of_pool, global, own, first, ip } =
+            Arc::unwrap_or_clone(spec);
+
+        Item {
+            name,
+            id,
+            prefer,
+            home,
+            placing,
+            policy,
+            stay,
+            checks,
+            notify,
+            of_pool,
+            global,
+            own,
+            first,
+            ip,
+            retired,
+        }
+    }
+
+    pub(crate) fn has(&self, property: ItemProperty) -> bool {
+        match property {
+            ItemProperty::Leased => self.policy.isolated == IsolationPolicy::Drop,
+            ItemProperty::TakenWithoutQuorum => self.policy.isolated == IsolationPolicy::Take,
+            ItemProperty::Checked => !self.checks.is_empty(),
+            ItemProperty::Sticky => self.policy.failback != Failback::Auto || self.stay.is_some(),
+            ItemProperty::Constrained => self.prefer.is_some() || self.placing.is_some(),
+            ItemProperty::Addressed => self.ip.is_some() || !self.first.is_empty(),
+            ItemProperty::Homed => self.home.is_some(),
+            ItemProperty::Retired => self.retired,
+        }
+    }
+
+    /// Returns whether `text` is its name or one of its addresses.
+    pub(crate) fn is_called(&self, text: &str) -> bool {
+        self.name == text || ip::has_address(self.ip.as_ref(), text)
+    }
+}
+
+impl ItemSpec {
+    /// Returns its addresses with their prefixes, in an `ip` system.
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        ip::addresses(self.ip.as_ref())
+    }
+
+    /// Returns whether it can be announced to neighbours.
+    pub(crate) fn has_neighbours(&self) -> bool {
+        ip::has_neighbours(self.ip.as_ref())
+    }
+
+    /// Returns whether it has a MAC address of its own (`mac`).
+    pub(crate) fn has_own_mac(&self) -> bool {
+        ip::has_own_mac(self.ip.as_ref())
+    }
+
+    /// Returns whether the config lets a server of the item's system hold it.
+    pub(crate) fn may_be_on(&self, server: usize) -> bool {
+        constraints::allows(self.placing.as_deref(), server)
+    }
+
+    /// Returns a copy of `servers`, a flag for each server, in which only those servers stay true
+    /// that the config allows for the item.
+    pub(crate) fn restrict_to_allowed_servers(&self, servers: &[bool]) -> Vec<bool> {
+        servers.iter().enumerate().map(|(server, is_in)| *is_in && self.may_be_on(server)).collect()
+    }
+}

@@ -20,6 +20,8 @@ use std::time::Duration;
 
 use crate::base::event::Event;
 use crate::base::id::{ItemId, ItemRef};
+use crate::catalog::FileLayer;
+use crate::catalog::LocalSettings;
 use crate::catalog::MergeScope;
 use crate::config::{Model, System};
 use crate::io::{
@@ -139,6 +141,9 @@ pub struct ChangeOptions {
     pub allows_unserved: bool,
     /// The scripts that come with the change, if they are not those in use.
     pub scripts: Option<Arc<dyn ScriptRules>>,
+    /// The result of [`LocalSettings::read`] for the command's file, if the caller has it. The node
+    /// then need not parse the file.
+    pub parsed_file: Option<Arc<(FileLayer, LocalSettings)>>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

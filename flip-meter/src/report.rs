@@ -27,7 +27,8 @@ pub struct Cost {
     pub messages: f64,
     pub kb: f64,
     pub allocated_kb: f64,
-    /// How often an item of the config was looked at. Only a build with debug assertions counts that.
+    /// How often an item of the config was looked at. Only a build with debug assertions counts
+    /// that.
     pub item_visits: f64,
 }
 

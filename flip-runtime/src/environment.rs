@@ -61,7 +61,8 @@ pub trait Sockets: Send + Sync {
     /// Opens the sockets for the additional networks of a config.
     fn configure(&mut self, _config: &Config) {}
 
-    /// Like [`Self::configure`]. flip's own sockets implement this one, which needs no copy of the items.
+    /// Like [`Self::configure`]. flip's own sockets implement this one, which needs no copy of the
+    /// items.
     #[doc(hidden)]
     fn configure_by_model(&mut self, model: &Model) {
         self.configure(&model.to_config());

@@ -7,6 +7,9 @@ Run it by scripts/dev/api. A list has one line for each thing that a program may
 An item is listed under its shortest importable path, and has a `use` line for each other one.
 Before two lists are compared, the released paths are replaced by the present names of the items
 that they import now. So an item may be moved or renamed if its old paths are re-exported.
+
+A type whose parameters all have defaults is listed with these defaults, as a program names it. So
+a released type may get such a parameter.
 """
 
 from __future__ import annotations
@@ -109,6 +112,11 @@ def variant_of(value: Json | str) -> tuple[str, Any]:
     return (value, None) if isinstance(value, str) else next(iter(value.items()))
 
 
+def arguments_of(path: Json) -> list[Any]:
+    """Returns what a path has in angle brackets."""
+    return list((path["args"] or {}).get("angle_bracketed", {}).get("args", []))
+
+
 class Crates:
     """The JSON of some crates, with the paths by which their items can be imported."""
 
@@ -197,6 +205,13 @@ class Crates:
             return path[-1] if path[-1] in PRELUDE else f"std::{path[1]}::{path[-1]}"
         return f"{path[0]}::{path[-1]}" if len(path) > 1 else path[0]
 
+    def defaults(self, item: Item) -> dict[str, Json]:
+        """Returns the default of each parameter of a struct; nothing unless all have one."""
+        kind, inner = self.inner(item)
+        parameters = inner["generics"]["params"] if kind == "struct" else []
+        found = {each["name"]: each["kind"].get("type", {}).get("default") for each in parameters}
+        return found if all(found.values()) else {}
+
     def mentioned(self, crate: str, value: Any) -> Iterator[Item]:
         """Yields the items of these crates that a piece of JSON names as types or traits."""
         if isinstance(value, dict):
@@ -258,10 +273,35 @@ class Printer:
 
     crates: Crates
     crate: str
-    # What `Self` and the parameters of a type alias stand for.
+    # What `Self`, the parameters of a type alias, and parameters with a default stand for.
     bound: dict[str, str] = field(default_factory=dict)
     # The types and traits that were written.
     used: set[Item] = field(default_factory=set)
+
+    def default_texts(self, item: Item) -> dict[str, str]:
+        printer = Printer(self.crates, item.crate, {}, self.used)
+        return {name: printer.type(default) for name, default in self.crates.defaults(item).items()}
+
+    def with_defaults(self, value: Any) -> Printer:
+        """Returns a printer for which the parameters that `value` passes to a struct have its defaults."""
+        printer = Printer(self.crates, self.crate, dict(self.bound), self.used)
+        todo = [value]
+        while todo:
+            part = todo.pop()
+            todo += part.values() if isinstance(part, dict) else part if isinstance(part, list) else []
+            path = part.get("resolved_path") if isinstance(part, dict) else None
+            if path and (item := self.crates.find(self.crate, path["id"])):
+                for given, default in zip(arguments_of(path), self.default_texts(item).values(), strict=False):
+                    if name := given.get("type", {}).get("generic"):
+                        printer.bound[name] = default
+        return printer
+
+    def has_default_arguments(self, item: Item, path: Json) -> bool:
+        """Returns whether a path names a struct with its defaults, or with any arguments."""
+        pairs = list(zip(arguments_of(path), self.default_texts(item).values(), strict=False))
+        return bool(pairs) and all(
+            "impl_trait" in given["type"] or self.argument(given) == default for given, default in pairs
+        )
 
     def type(self, value: Json | str) -> str:
         kind, inner = variant_of(value)
@@ -308,10 +348,9 @@ class Printer:
         kind, inner = self.crates.inner(item)
         if kind != "type_alias":
             self.used.add(item)
-            return self.crates.name(item) + self.arguments(path["args"])
-        given = [
-            self.argument(each) for each in (path["args"] or {}).get("angle_bracketed", {}).get("args", [])
-        ]
+            is_plain = self.has_default_arguments(item, path)
+            return self.crates.name(item) + ("" if is_plain else self.arguments(path["args"]))
+        given = [self.argument(each) for each in arguments_of(path)]
         alias = Printer(self.crates, item.crate, {}, self.used)
         for parameter in inner["generics"]["params"]:
             kind, about = variant_of(parameter["kind"])
@@ -363,10 +402,12 @@ class Printer:
                 bounds += [f"{name}: {other}" for other in inner["outlives"]]
             elif kind == "const":
                 names.append(f"const {name}: {self.type(inner['type'])}")
-            elif not inner["is_synthetic"]:
+            elif not inner["is_synthetic"] and name not in self.bound:
                 names.append(name + (f" = {self.type(inner['default'])}" if inner["default"] else ""))
                 bounds += [f"{name}: {self.bounds([bound])}" for bound in inner["bounds"]]
         for kind, inner in map(variant_of, generics["where_predicates"]):
+            if kind == "bound_predicate" and inner["type"].get("generic") in self.bound.keys() - {"Self"}:
+                continue
             if kind == "bound_predicate":
                 bounds += [f"{self.type(inner['type'])}: {self.bounds([bound])}" for bound in inner["bounds"]]
             else:
@@ -386,8 +427,9 @@ class Printer:
 
     def function(self, function: Json) -> str:
         words = "".join(f"{word} " for word in ("async", "unsafe") if function["header"][f"is_{word}"])
-        parameters, bounds = self.generics(function["generics"])
-        return f"{words}{parameters}{self.signature(function['sig'])}{bounds}"
+        printer = self.with_defaults(function["sig"])
+        parameters, bounds = printer.generics(function["generics"])
+        return f"{words}{parameters}{printer.signature(function['sig'])}{bounds}"
 
 
 class Lister:
@@ -409,7 +451,9 @@ class Lister:
         return api
 
     def printer(self, item: Item) -> Printer:
-        return Printer(self.crates, item.crate, {}, self.used)
+        printer = Printer(self.crates, item.crate, {}, self.used)
+        printer.bound |= printer.default_texts(item)
+        return printer
 
     def item(self, item: Item) -> Iterator[Entry]:
         (kind, inner), path = self.crates.inner(item), self.crates.name(item)
@@ -481,7 +525,7 @@ class Lister:
             yield Entry(path, "non-exhaustive")
         for each in fields:
             name = self.crates.json(each)["name"]
-            yield Entry(f"{path}::{name}", "field", self.printer(each).type(self.crates.inner(each)[1]))
+            yield Entry(f"{path}::{name}", "field", self.printer(item).type(self.crates.inner(each)[1]))
 
     def trait(self, path: str, item: Item) -> Iterator[Entry]:
         inner, printer = self.crates.inner(item)[1], self.printer(item)
@@ -498,7 +542,8 @@ class Lister:
                 yield Entry(name, "required")
 
     def impl(self, path: str, owner: Item, item: Item) -> Iterator[Entry]:
-        inner, printer = self.crates.inner(item)[1], self.printer(item)
+        inner = self.crates.inner(item)[1]
+        printer = self.printer(item).with_defaults(inner["for"])
         if inner["blanket_impl"] or inner["is_negative"]:
             return
         is_for_owner = owner in self.crates.mentioned(item.crate, inner["for"])

@@ -168,6 +168,17 @@ class Comparison(unittest.TestCase):
         grown = self.breaks(edits | {"Tick,": "Tick, Stop,"})
         self.assertEqual(grown, ["new variant of an exhaustive type: Stimulus::Stop"])
 
+    def test_a_type_may_get_a_parameter_whose_default_keeps_it_as_it_was(self) -> None:
+        edits = {
+            "pub struct Status { pub live: usize }": "pub struct Status<N = usize> { pub live: N }",
+            "pub struct Node { id: u8 }": "pub struct Node<I = u8> { id: I }",
+            "impl Node {": "impl<I: Copy> Node<I> {",
+            "new(id: u8)": "new(id: I)",
+        }
+        self.assertEqual(self.breaks(edits), [])
+        other_default = self.breaks(edits | {"N = usize": "N = u32"})
+        self.assertEqual(other_default, ["changed: field node::Status::live: usize"])
+
     def test_a_lost_reexport_is_a_break(self) -> None:
         found = api.breaks(self.released, list_api(CORE, "1.0.1", SYSTEMS.replace("pub use", "use")))
         self.assertTrue(any(text.startswith("removed") and "systems::Input" in text for text in found), found)

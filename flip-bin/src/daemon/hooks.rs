@@ -19,24 +19,22 @@ use std::time::Duration;
 use flip_core::event::Event;
 use flip_core::hint::OperatorHint;
 use flip_core::record::Record;
-use flip_core::status::{HealthLevel, Status};
+use flip_core::status::Status;
 use flip_core::{Node, Time};
 use flip_systems::flip::{Program, ProgramRequest};
 use flip_systems::internal::clock;
 use flip_systems::lua::Plugins;
-use tokio::sync::watch;
 
-use super::api::StatusSnapshot;
 use super::federation::FederationHandle;
 use super::freeze_expiry;
 use super::host::HostMonitor;
 use super::outages::OutageRecorder;
 use super::plugin_events::plugin_event;
-use super::pool::{PoolHint, PoolProblems};
+use super::pool::PoolProblems;
 use super::privileges::RetainedPrivileges;
 use super::reload::ConfigKeyId;
 use super::shutdown_progress::ShutdownProgress;
-use super::status_throttle::StatusThrottle;
+use super::watchers::{DaemonDetails, StatusWatchers};
 use crate::shared::lock;
 use crate::shared::service::ServiceNotifier;
 use flip_runtime::internal::StorageProblems;
@@ -61,8 +59,7 @@ pub struct DaemonHooks {
     pub outdated_config: Option<OutdatedConfig>,
     /// Gets the new id of this server if it is renamed.
     pub new_id: Arc<OnceLock<String>>,
-    /// Gets the status after each change.
-    pub status_updates: watch::Sender<Option<Arc<StatusSnapshot>>>,
+    pub watchers: StatusWatchers,
     pub state: TurnState,
 }
 
@@ -76,10 +73,6 @@ pub struct OutdatedConfig {
 /// State that the hooks keep from one turn of the event loop to the next.
 #[derive(Default)]
 pub struct TurnState {
-    last_published: Option<StableStatus>,
-    /// The number of receivers of statuses in the last turn.
-    receiver_count: usize,
-    throttle: StatusThrottle,
     log: EventLogger,
     /// The config has changed since `missing_privileges_hint` was computed.
     config_changed: bool,
@@ -88,16 +81,6 @@ pub struct TurnState {
     /// A freeze has paused the health checks.
     checks_paused: bool,
     shutdown_progress: ShutdownProgress,
-}
-
-/// The part of a status whose changes are sent to watchers.
-#[derive(PartialEq)]
-struct StableStatus {
-    /// As [`without_volatile_fields`] leaves it.
-    status: Status,
-    /// The level also depends on a counter: how often a check was inconclusive.
-    level: HealthLevel,
-    pool_hints: Vec<PoolHint>,
 }
 
 impl Program for DaemonHooks {
@@ -124,7 +107,7 @@ impl Program for DaemonHooks {
     fn due(&self) -> Option<Time> {
         let deadlines = [
             self.service.as_ref().map(ServiceNotifier::next_deadline),
-            self.state.throttle.next_deadline(),
+            self.watchers.next_deadline(),
             self.state.log.next_deadline(),
             self.state.shutdown_progress.report_at,
         ];
@@ -134,23 +117,7 @@ impl Program for DaemonHooks {
     /// Adds what only the daemon knows to a status. The hints about failing pools are left to the
     /// API, which redacts them according to the client's rights.
     fn picture(&self, status: &mut Status) {
-        status.privileges = Some(self.privileges.status.clone());
-        if let Some(id) = &*lock(&self.config_key_id) {
-            for key in &mut status.keys {
-                key.in_config = key.id == *id;
-            }
-        }
-
-        let hints = self.daemon_hints(status);
-        if let Some(frozen) = &status.frozen {
-            let hint = freeze_expiry::hint(frozen, self.state.checks_paused, clock::wall_millis());
-            status.add_hint(&hint);
-        }
-        for hint in hints {
-            status.add_hint(&OperatorHint::new(hint));
-        }
-
-        status.federation = self.federation.as_ref().and_then(FederationHandle::sites);
+        self.details(status).add_to(status);
     }
 
     /// Does the periodic work after each turn of the event loop, and publishes a changed status.
@@ -174,7 +141,12 @@ impl Program for DaemonHooks {
 
         self.state.checks_paused = node.model().checks_pause;
 
-        self.update_watchers(node, now);
+        if self.watchers.wants_snapshot() {
+            let began = clock::now();
+            let snapshot = node.status_snapshot(now);
+            let details = self.details(snapshot.abridged());
+            self.watchers.offer(snapshot, details, self.pool_problems.hints(), began);
+        }
     }
 
     fn left(&mut self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
@@ -193,47 +165,19 @@ impl Program for DaemonHooks {
 }
 
 impl DaemonHooks {
-    /// Publishes the status if somebody watches it, and if the throttle allows that.
-    fn update_watchers(&mut self, node: &Node, now: Time) {
-        // A new watcher starts from a status of its own, so the last published one does not tell
-        // what is a change for it.
-        let receiver_count = self.status_updates.receiver_count();
-        if receiver_count > self.state.receiver_count {
-            self.state.last_published = None;
-        }
-        self.state.receiver_count = receiver_count;
+    /// Returns what the daemon adds to a status, whose items it does not read.
+    fn details(&self, status: &Status) -> DaemonDetails {
+        let frozen = status.frozen.as_ref();
+        let freeze_hint =
+            frozen.map(|frozen| freeze_expiry::hint(frozen, self.state.checks_paused, clock::wall_millis()));
+        let other_hints = self.daemon_hints(status).into_iter().map(OperatorHint::new);
 
-        // The API itself keeps one receiver, so a count of 1 means that nobody watches. Then skip
-        // the costly status.
-        if receiver_count <= 1 {
-            self.state.last_published = None;
-            self.state.throttle = StatusThrottle::default();
-            return;
+        DaemonDetails {
+            privileges: self.privileges.status.clone(),
+            config_key_id: lock(&self.config_key_id).clone(),
+            hints: freeze_hint.into_iter().chain(other_hints).collect(),
+            federation: self.federation.as_ref().and_then(FederationHandle::sites),
         }
-
-        let began = clock::now();
-        if self.state.throttle.try_acquire(began) {
-            self.publish_status(node, now);
-            self.state.throttle.record_cost(began, clock::now());
-        }
-    }
-
-    /// Sends the status to watchers if more than ages and counters has changed.
-    fn publish_status(&mut self, node: &Node, now: Time) {
-        let mut status = node.status(now);
-        self.picture(&mut status);
-        let pool_hints = self.pool_problems.hints();
-        let stable = StableStatus {
-            status: without_volatile_fields(status.clone()),
-            level: status.level(),
-            pool_hints: pool_hints.clone(),
-        };
-
-        if self.state.last_published.as_ref() == Some(&stable) {
-            return;
-        }
-        self.state.last_published = Some(stable);
-        self.status_updates.send_replace(Some(StatusSnapshot::new(Arc::new(status), pool_hints)));
     }
 
     /// Returns the hints (advice for the operator) about what the node cannot see.
@@ -293,57 +237,4 @@ fn renamed_to(node: &Node) -> Option<&str> {
 
     let successor = config.servers.iter().find(|server| !server.retired && server.place() == me.place())?;
     Some(&successor.id)
-}
-
-/// Clears the parts of a status that change all the time: ages, counters and estimates.
-fn without_volatile_fields(mut status: Status) -> Status {
-    // The summary may contain a countdown.
-    status.summary.clear();
-    status.refused.clear();
-    status.sent_datagrams = 0;
-    status.sent_bytes = 0;
-    status.grants_in_ms = status.grants_in_ms.map(|_| 0);
-
-    for member in &mut status.members {
-        member.since_ms = 0;
-        member.loss = 0.0;
-        member.rtt_us = None;
-        member.immature_ms = member.immature_ms.map(|_| 0);
-        if let Some(case) = &mut member.case {
-            case.since_ms = 0;
-        }
-    }
-
-    for site in status.federation.iter_mut().flat_map(|federation| &mut federation.sites) {
-        site.since_ms = 0;
-    }
-    for hint in &mut status.hint_details {
-        hint.ends_ms = hint.ends_ms.map(|_| 0);
-    }
-
-    for item in &mut status.items {
-        item.lease_ms = item.lease_ms.map(|_| 0);
-        for draining in &mut item.older {
-            draining.left_ms = 0;
-        }
-        for check in &mut item.checks {
-            check.since_ms = 0;
-            check.failures = 0;
-            check.error_ms = None;
-        }
-        if let Some(failure) = &mut item.failure {
-            failure.retry_ms = failure.retry_ms.map(|_| 0);
-        }
-        if let Some(unusable) = &mut item.unusable {
-            unusable.since_ms = 0;
-            unusable.returns_in_ms = unusable.returns_in_ms.map(|_| 0);
-        }
-        if let Some(announced) = &mut item.announced {
-            announced.since_ms = None;
-        }
-        for holder in &mut item.holders {
-            holder.since_ms = 0;
-        }
-    }
-    status
 }

@@ -31,8 +31,8 @@ mod reload;
 mod shutdown_progress;
 mod signals;
 mod startup_wait;
-mod status_throttle;
 mod stop_signals;
+mod watchers;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -295,7 +295,7 @@ impl Daemon {
             recorder: recorder.clone(),
             outdated_config,
             new_id: Arc::clone(&new_id),
-            status_updates: status_sender,
+            watchers: watchers::StatusWatchers::start(status_sender),
             state: TurnState::default(),
         };
         tokio::spawn(hooks.host_monitor.clone().watch(node.clone()));

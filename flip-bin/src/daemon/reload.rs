@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex};
 
 use flip_core::Command;
 use flip_core::catalog::{EntryChanges, FileChange, LocalSettings, MergeScope, ResolvedScript};
-use flip_core::config::{ConfigSource, ReloadMode};
+use flip_core::config::ConfigSource;
 use flip_core::internal::{ChangeMode, ChangeOptions, CommandFailure, FailureKind};
 use flip_systems::Handle;
 use flip_systems::flip::CommandError;
@@ -205,9 +205,16 @@ impl ConfigReloader {
         let command = Command::File { text: reloaded.text.clone(), scripts: reloaded.known.clone() };
         let command = if force { Command::ByForce(Box::new(command)) } else { command };
         let scripts = Some(applied.scripts_after(reloaded).rules());
-        let change = self.node.change(command, ChangeOptions { mode, scope, allows_unserved, scripts });
-        let submitted = async { change.await.unwrap_or_else(|| Err(ended())) };
-        if scope == MergeScope::Everything || ReloadMode::of_text(&reloaded.text) == ReloadMode::Merge {
+
+        // If this fails, the node reads the file itself, and words the refusal.
+        let (local, text) = (self.local.clone().with_scripts(reloaded.known.clone()), reloaded.text.clone());
+        let parse = move || local.read(&ConfigSource { file: "the config file", text: &text }).ok();
+        let parsed_file = off_loop(parse).await?.map(Arc::new);
+        let merges = parsed_file.as_ref().is_none_or(|parsed| parsed.1.merges_file());
+
+        let options = ChangeOptions { mode, scope, allows_unserved, scripts, parsed_file };
+        let submitted = async { self.node.change(command, options).await.unwrap_or_else(|| Err(ended())) };
+        if scope == MergeScope::Everything || merges {
             return submitted.await;
         }
 

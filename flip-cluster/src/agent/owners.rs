@@ -1,9 +1,9 @@
 //! Works out the owner of each item, for readers that never wait for the node.
 //!
-//! Each member reports to all others which items are active on it. The `OwnerTable` looks up the owner
-//! only of the items that enter or leave a report, or the config. So the cost of an update grows only
-//! with the changes. After each update, the agent publishes an immutable `OwnerSnapshot` for each
-//! system.
+//! Each member reports to all others which items are active on it. The `OwnerTable` looks up the
+//! owner only of the items that enter or leave a report, or the config. So the cost of an update
+//! grows only with the changes. After each update, the agent publishes an immutable `OwnerSnapshot`
+//! for each system.
 //!
 //! Servers and items are known by their *position* in the config, which a new config may change.
 
@@ -44,8 +44,8 @@ impl OwnerTable {
 
         let changed_reporters = self.update_reporters(node, members);
         let known_count = std::mem::replace(&mut self.report_count, node.item_report_count());
-        // Without a quorum nobody is declared dead, so the reports of others may be of any age, and do
-        // not count. So all owners are looked up when the quorum comes or goes.
+        // Without a quorum nobody is declared dead, so the reports of others may be of any age, and
+        // do not count. So all owners are looked up when the quorum comes or goes.
         let had_quorum = std::mem::replace(&mut self.has_quorum, node.has_quorum());
         let Some(reported) = node.items_reported_since(known_count).filter(|_| had_quorum == self.has_quorum)
         else {
@@ -68,8 +68,8 @@ impl OwnerTable {
         }
     }
 
-    /// Returns the servers whose report has begun or ceased to count, or is that of a new generation,
-    /// each with whether an earlier report has counted.
+    /// Returns the servers whose report has begun or ceased to count, or is that of a new
+    /// generation, each with whether an earlier report has counted.
     fn update_reporters(&mut self, node: &Node, members: &[Option<Member>]) -> Vec<(usize, bool)> {
         let mut changed = Vec::new();
         for (server, known) in self.reporters.iter_mut().enumerate() {
@@ -87,8 +87,8 @@ impl OwnerTable {
         OwnerSnapshot { system: self.systems[system].clone(), members: Arc::clone(members) }
     }
 
-    /// Switches to a new config. Only the owners of new items, and those that have left the config, are
-    /// looked up.
+    /// Switches to a new config. Only the owners of new items, and those that have left the config,
+    /// are looked up.
     fn switch_config(&mut self, config: &Arc<Model>, look_up: impl Fn(ItemId) -> Option<usize> + Copy) {
         let previous = self.config.replace(Arc::clone(config));
         let moved_to =

@@ -29,8 +29,8 @@ pub(crate) fn finalize_u64(hasher: &blake3::Hasher) -> u64 {
     u64::from_be_bytes(std::array::from_fn(|at| hash.as_bytes()[at]))
 }
 
-/// Scrambles a number, as the generator SplitMix64 does with its state (Steele, Lea and Flood 2014).
-/// Different numbers give different results.
+/// Scrambles a number, as the generator SplitMix64 does with its state (Steele, Lea and Flood
+/// 2014). Different numbers give different results.
 pub(crate) const fn mix_u64(state: u64) -> u64 {
     let state = (state ^ state >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     let state = (state ^ state >> 27).wrapping_mul(0x94D0_49BB_1331_11EB);

@@ -152,8 +152,8 @@ impl<S: BalanceSource> Round<'_, S> {
         home.expect("each named item of a sharded system with members has a home")
     }
 
-    /// Returns the homes that differ from the stored ones. All homes are stored, so that none shifts
-    /// when a member joins.
+    /// Returns the homes that differ from the stored ones. All homes are stored, so that none
+    /// shifts when a member joins.
     fn homes_to_store(&self) -> Vec<(CatalogKey, String)> {
         let spec = &self.config.systems[self.system];
         let mut items: BTreeSet<_> = match self.homes.unstored_items() {
@@ -267,7 +267,8 @@ impl<S: BalanceSource> Round<'_, S> {
         }
     }
 
-    /// Gives the items that nobody has served yet to the members with the fewest items of all systems.
+    /// Gives the items that nobody has served yet to the members with the fewest items of all
+    /// systems.
     fn spread_never_held(&mut self, total_loads: &mut [usize]) {
         let mut loads = vec![0; self.config.servers.len()];
         for item in 0..self.item_count() {

@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use super::entry::CatalogKey;
 use super::local::LocalSettings;
+use super::merge::hash_of_entries;
 use crate::base::hash::finalize_u64;
 use crate::base::limits;
 use crate::config;
@@ -29,6 +30,9 @@ pub struct FileLayer {
     /// The content as one JSON text, as it is stored and sent; empty if there is no file.
     pub text: Arc<str>,
     pub(super) parts: Arc<FileParts>,
+    /// The hash by which merges recognize the file. It is computed with the parts, which may happen
+    /// beside the event loop.
+    pub(super) entries_hash: u64,
 }
 
 /// The content in parts, in listed order. Values are JSON texts.
@@ -83,23 +87,28 @@ impl FileLayer {
 
         let parts = split_into_parts(&root, GlobalKey::GivesItemToFederation)?;
         let hash = hash_without_interfaces(version, root);
-        Some(Self { version, hash, text: text.into(), parts: Arc::new(parts) })
+        Some(Self { version, hash, text: text.into(), ..Self::default() }.with_parts(parts))
+    }
+
+    fn with_parts(mut self, parts: FileParts) -> Self {
+        self.parts = Arc::new(parts);
+        self.entries_hash = hash_of_entries(&self);
+        self
     }
 
     /// Returns the file as this server reads it. A layer is first split as if there were a
     /// federation. On a server without a federation, the key `global` on an item of a script is
     /// only a setting for that script, so those items are put back.
     pub(crate) fn localized(&self, local: &LocalSettings) -> Self {
-        let mut file = self.clone();
         if self.parts.omits_global_script_items
             && !local.top_level_keys.contains_key("federation")
             && let Some(parts) = serde_json::from_str(&self.text)
                 .ok()
                 .and_then(|root| split_into_parts(&root, GlobalKey::IsScriptSetting))
         {
-            file.parts = Arc::new(parts);
+            return self.clone().with_parts(parts);
         }
-        file
+        self.clone()
     }
 
     /// Returns the global items in the file, each with its system.

@@ -152,13 +152,20 @@ impl LocalSettings {
             config::load_with_key(source, &overrides, &self.key)?;
         }
 
-        let (file, mut local) = split(source.text, &self.id, self.key.clone(), self.scripts.clone());
-        // These settings describe the running process and not its file, so they outlast a reload.
-        local.keys_at_start = Some(self.keys_at_start.as_ref().unwrap_or(&self.top_level_keys).clone());
-        local.address_change = self.address_change;
-        local.seed_addresses.clone_from(&self.seed_addresses);
-        local.resolved_hosts.clone_from(&self.resolved_hosts);
-        Ok((file, local))
+        let (file, local) = split(source.text, &self.id, self.key.clone(), self.scripts.clone());
+        Ok((file, self.succeeded_by(local)))
+    }
+
+    /// Returns the settings of a reloaded file, with those of these settings that describe the
+    /// running process and not its file.
+    pub(crate) fn succeeded_by(&self, reloaded: Self) -> Self {
+        Self {
+            keys_at_start: Some(self.keys_at_start.as_ref().unwrap_or(&self.top_level_keys).clone()),
+            address_change: self.address_change,
+            seed_addresses: self.seed_addresses.clone(),
+            resolved_hosts: self.resolved_hosts.clone(),
+            ..reloaded
+        }
     }
 
     /// Returns the settings for a new cluster, if the file has `bootstrap_expect`.

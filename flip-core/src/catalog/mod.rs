@@ -83,7 +83,7 @@ pub use list::{
 };
 pub(crate) use local::LibrarySettings;
 pub use local::{LocalSettings, ResolvedScript, open};
-#[cfg(any(test, feature = "sim"))]
+#[cfg(feature = "sweeps")]
 pub(crate) use merge::UNKNOWN_ORDER;
 #[doc(hidden)]
 pub use merge::{FileRefusal, MergePreview, MergeScope};

@@ -14,8 +14,8 @@
 //! An item of a *replicated* system is on every eligible server. `eligible` decides which servers
 //! are eligible, and `node::items::assignment` calls all this whenever the cluster changes.
 //!
-//! A node runs these steps only for the items that might be away from home (`Task::examined`). A plan
-//! runs them for all items, and the simulator compares the two.
+//! A node runs these steps only for the items that might be away from home (`Task::examined`). A
+//! plan runs them for all items, and the simulator compares the two.
 
 mod anti_affinity;
 pub(crate) mod check_results;
@@ -84,8 +84,8 @@ impl<'a> Task<'a> {
 struct Assignment {
     /// The holders of each examined item.
     placed: Vec<HolderList>,
-    /// The items that none of their preferred servers may hold, as indices into `placed`, ascending.
-    /// They go to the least loaded server.
+    /// The items that none of their preferred servers may hold, as indices into `placed`,
+    /// ascending. They go to the least loaded server.
     orphans: Vec<usize>,
 }
 

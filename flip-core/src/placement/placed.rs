@@ -1,6 +1,6 @@
-//! The result of placement for one system. Nearly all items are at home nearly all the time, so only
-//! the others are listed. That makes a placement as cheap to compute, to keep and to compare as there
-//! are items away from home.
+//! The result of placement for one system. Nearly all items are at home nearly all the time, so
+//! only the others are listed. That makes a placement as cheap to compute, to keep and to compare
+//! as there are items away from home.
 
 use smallvec::smallvec;
 
@@ -60,8 +60,8 @@ impl Placement {
         items
     }
 
-    /// Returns the same assignment under a new config, which has these `homes`. A new item is assigned
-    /// to no server. `new_server` is none if all servers keep their positions.
+    /// Returns the same assignment under a new config, which has these `homes`. A new item is
+    /// assigned to no server. `new_server` is none if all servers keep their positions.
     pub(crate) fn carried_over(
         &self,
         homes: Homes,

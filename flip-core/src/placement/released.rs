@@ -1,5 +1,5 @@
-//! The released functions of placement, which take a [`Config`]. They turn it into a model, and call
-//! the rules that a node uses.
+//! The released functions of placement, which take a [`Config`]. They turn it into a model, and
+//! call the rules that a node uses.
 
 use super::{Holders, Homes, Task, assign_items, members, sticky};
 use crate::config::{Config, Item, ItemList, Model};

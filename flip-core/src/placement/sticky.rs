@@ -30,8 +30,8 @@ struct StickyItem {
     target: usize,
 }
 
-/// Returns the holders of the examined items. `holders` returns the servers that have an item or are
-/// about to.
+/// Returns the holders of the examined items. `holders` returns the servers that have an item or
+/// are about to.
 pub(super) fn assign_sticky(
     task: &Task<'_>,
     eligible: impl Fn(usize, usize) -> bool,

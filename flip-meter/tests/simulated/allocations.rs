@@ -1,7 +1,8 @@
-//! What each kind of event allocates, at two numbers of shards. The difference is the part of the
-//! cost that follows the size of the cluster instead of the change. The counts repeat by seed.
+//! What each kind of event allocates, and how many items it visits, at two numbers of shards. The
+//! difference is the part of the cost that follows the size of the cluster instead of the change.
+//! The counts repeat by seed.
 
-use flip_meter::CountingAllocator;
+use flip_meter::{Cost, CountingAllocator};
 
 use super::{cluster, event};
 
@@ -11,46 +12,55 @@ static ALLOCATOR: CountingAllocator = CountingAllocator;
 const MEMBERS: usize = 6;
 const SHARDS: [u32; 2] = [256, 2_048];
 
-/// Each step with the bytes that it may allocate on a member for each further shard. Lower a limit
-/// when a change allows it. The steps that still make a new `Config` have thousands.
-const LIMITS: [(&str, f64); 7] = [
-    ("tag", 20.0),
-    ("scrape", 20.0),
-    // The first one declares the system.
-    ("add add", 2_400.0),
-    ("join", 6_300.0),
-    ("leave", 2_300.0),
-    ("return", 5_000.0),
-    ("kill", 2_300.0),
+/// The most that something may cost a member for each further shard. Lower a limit when a change
+/// allows it.
+#[derive(Clone, Copy, Debug)]
+struct Limit {
+    bytes: f64,
+    visits: f64,
+}
+
+/// In a change of the members, a sixth of the shards moves.
+const LIMITS: [(&str, Limit); 7] = [
+    ("tag", Limit { bytes: 20.0, visits: 0.1 }),
+    ("scrape", Limit { bytes: 20.0, visits: 0.1 }),
+    ("spread add", Limit { bytes: 20.0, visits: 0.1 }),
+    ("join", Limit { bytes: 6_300.0, visits: 0.1 }),
+    ("leave", Limit { bytes: 2_300.0, visits: 0.1 }),
+    ("return", Limit { bytes: 5_000.0, visits: 0.1 }),
+    ("kill", Limit { bytes: 2_300.0, visits: 0.1 }),
 ];
 
-/// The same for a second at rest. A copy of the owners would take 8.
-const LIMIT_AT_REST: f64 = 3.0;
+/// For a second at rest. A copy of the owners would take 8 bytes.
+const LIMIT_AT_REST: Limit = Limit { bytes: 3.0, visits: 0.1 };
 
-/// Returns the kilobytes that a member allocates in a second at rest, and for each step.
-async fn allocations(shards: u32) -> (f64, Vec<f64>) {
+/// Returns a member's allocated bytes and visited items: for a second at rest, and for each step.
+async fn costs(shards: u32) -> Vec<[f64; 2]> {
+    let per_member = |cost: Cost, members: usize| {
+        [cost.allocated_kb * 1e3, cost.item_visits].map(|sum| sum / members as f64)
+    };
+
     let (mut scenario, rest) = cluster(MEMBERS, shards).await;
-    let mut by_step = Vec::new();
+    let mut costs = vec![per_member(rest.voter, 1)];
     for (steps, _) in LIMITS {
         let event = event(&mut scenario, steps).await;
-        by_step.push(event.cost.allocated_kb / event.members as f64);
+        costs.push(per_member(event.cost, event.members));
     }
-    (rest.voter.allocated_kb, by_step)
+    costs
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_event_allocates_more_for_each_shard_than_its_limit() {
-    let (few_at_rest, few) = allocations(SHARDS[0]).await;
-    let (many_at_rest, many) = allocations(SHARDS[1]).await;
-    let bytes_per_shard = |few: f64, many: f64| (many - few) * 1e3 / f64::from(SHARDS[1] - SHARDS[0]);
-    let at_rest = bytes_per_shard(few_at_rest, many_at_rest);
-    assert!(few_at_rest > 0.0 && at_rest <= LIMIT_AT_REST, "{few_at_rest}, {many_at_rest}");
+async fn no_event_costs_more_for_each_shard_than_its_limit() {
+    let (few, many) = (costs(SHARDS[0]).await, costs(SHARDS[1]).await);
+    let totals = many.iter().fold([0.0; 2], |sum, cost| [sum[0] + cost[0], sum[1] + cost[1]]);
+    assert!(totals.iter().all(|total| *total > 0.0), "nothing was counted: {totals:?}");
 
     let mut excesses = Vec::new();
-    for (((steps, limit), few), many) in LIMITS.into_iter().zip(few).zip(many) {
-        let bytes_per_shard = bytes_per_shard(few, many);
-        println!("{steps}: {bytes_per_shard:.0} bytes for each shard");
-        if bytes_per_shard > limit {
+    let limits = [("rest", LIMIT_AT_REST)].into_iter().chain(LIMITS);
+    for (((steps, limit), few), many) in limits.zip(few).zip(many) {
+        let [bytes, visits] = [0, 1].map(|at| (many[at] - few[at]) / f64::from(SHARDS[1] - SHARDS[0]));
+        println!("{steps}: {bytes:.0} bytes and {visits:.2} visits for each shard");
+        if bytes > limit.bytes || visits > limit.visits {
             excesses.push(steps);
         }
     }

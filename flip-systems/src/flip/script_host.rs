@@ -35,9 +35,7 @@ impl Handle {
 impl Host for Handle {
     fn status(&self) -> HostFuture<Arc<Status>> {
         let node = self.clone();
-        self.script_request(
-            async move { node.status_for(RequestOrigin::Script).await.ok_or(CommandError::Ended) },
-        )
+        self.script_request(async move { node.status_for_script().await.ok_or(CommandError::Ended) })
     }
 
     fn set_fact(&self, key: String, value: Option<String>) -> HostFuture<()> {

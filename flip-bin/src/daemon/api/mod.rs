@@ -53,7 +53,7 @@ use utoipa_axum::routes;
 pub use access::AccessControl;
 pub use error::ApiError;
 pub use listen::{TcpApiListener, UnixApiListener, serve_readers};
-pub use status::{StatusResponse, StatusSnapshot};
+pub use status::{PublishedStatus, StatusResponse};
 
 use self::access::ClientRole;
 use self::link::endpoints;
@@ -89,7 +89,7 @@ pub struct ApiContext {
     /// The runtime of the loop.
     runtime: tokio::runtime::Handle,
     /// The status after each change.
-    status_updates: watch::Receiver<Option<Arc<StatusSnapshot>>>,
+    status_updates: watch::Receiver<Option<Arc<PublishedStatus>>>,
     /// Free slots for the streams of clients with full rights.
     admin_streams: Arc<Semaphore>,
     /// Free slots for the streams of readers.
@@ -115,7 +115,7 @@ impl ApiContext {
         federation: Option<FederationHandle>,
         recorder: Option<OutageRecorder>,
         pool_problems: PoolProblems,
-        status_updates: watch::Receiver<Option<Arc<StatusSnapshot>>>,
+        status_updates: watch::Receiver<Option<Arc<PublishedStatus>>>,
     ) -> ApiState {
         Arc::new(Self {
             node,

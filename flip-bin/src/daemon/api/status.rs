@@ -9,11 +9,13 @@ use std::sync::{Arc, OnceLock};
 use axum::Extension;
 use axum::extract::State;
 use bytes::Bytes;
+use flip_core::Time;
 use flip_core::config::{Config, SystemKind};
 use flip_core::hint::OperatorHint;
 use flip_core::internal::{HealthSummary, ItemSelection, PartialStatus};
 use flip_core::status::{HealthLevel, ItemStatus, KeyStatus, MemberStatus, Status};
 use flip_systems::flip::CommandError;
+use flip_systems::internal::clock;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -51,20 +53,29 @@ impl<'a> StatusResponse<'a> {
 
 /// A status and the hints about pools, which depend on the client's role. For watchers, it is
 /// serialized at most once per role.
-pub struct StatusSnapshot {
+pub struct PublishedStatus {
     status: Arc<Status>,
     pool_hints: Vec<PoolHint>,
+    /// The status is no older than this.
+    taken_at: Time,
     for_admins: OnceLock<Bytes>,
     for_readers: OnceLock<Bytes>,
 }
 
-impl StatusSnapshot {
-    pub(crate) fn new(status: Arc<Status>, pool_hints: Vec<PoolHint>) -> Arc<Self> {
-        Arc::new(Self { status, pool_hints, for_admins: OnceLock::new(), for_readers: OnceLock::new() })
+impl PublishedStatus {
+    pub(crate) fn new(status: Arc<Status>, pool_hints: Vec<PoolHint>, taken_at: Time) -> Arc<Self> {
+        Arc::new(Self {
+            status,
+            pool_hints,
+            taken_at,
+            for_admins: OnceLock::new(),
+            for_readers: OnceLock::new(),
+        })
     }
 
     async fn current(api: &ApiState) -> Result<Arc<Self>, ApiError> {
-        Ok(Self::new(current_status(api).await?, api.pool_problems.hints()))
+        let asked_at = clock::now();
+        Ok(Self::new(current_status(api).await?, api.pool_problems.hints(), asked_at))
     }
 
     /// Returns the status as a client with this role gets it.
@@ -111,7 +122,7 @@ async fn respond_with_part<T: Serialize, F>(api: &ApiState, role: ClientRole, pa
 where
     F: FnOnce(&Status) -> Result<T, ApiError> + Send + 'static,
 {
-    let snapshot = StatusSnapshot::current(api).await?;
+    let snapshot = PublishedStatus::current(api).await?;
     json::render_blocking(move || {
         let part = part(&snapshot.for_role(role))?;
         Ok(json::response(&part))
@@ -125,7 +136,7 @@ where
     responses((status = 200, body = StatusResponse, description = "the status"), ErrorResponses),
 )]
 pub async fn status(State(api): State<ApiState>, Extension(role): Extension<ClientRole>) -> ApiResult {
-    let snapshot = StatusSnapshot::current(&api).await?;
+    let snapshot = PublishedStatus::current(&api).await?;
     json::render_blocking(move || Ok(json::response(&StatusResponse::new(&snapshot.for_role(role))))).await
 }
 
@@ -144,17 +155,24 @@ pub async fn status(State(api): State<ApiState>, Extension(role): Extension<Clie
 )]
 pub async fn watch(State(api): State<ApiState>, Extension(role): Extension<ClientRole>) -> ApiResult {
     // Subscribe before the first status is made, so that no change is lost in between.
+    let opened_at = clock::now();
     let mut changes = api.status_updates.clone();
     changes.mark_unchanged();
 
     let (writer, response) = SseWriter::open(api.stream_slots(role))?;
-    let mut next = Some(StatusSnapshot::current(&api).await?);
+    let mut next = Some(PublishedStatus::current(&api).await?);
 
     tokio::spawn(async move {
         while let Some(snapshot) = next {
-            let Ok(event) = tokio::task::spawn_blocking(move || snapshot.event(role)).await else { return };
-            if writer.send_chunk(event).await.is_err() {
-                return;
+            // A status that was under way when the client came may be older than the client's
+            // first.
+            if snapshot.taken_at >= opened_at {
+                let Ok(event) = tokio::task::spawn_blocking(move || snapshot.event(role)).await else {
+                    return;
+                };
+                if writer.send_chunk(event).await.is_err() {
+                    return;
+                }
             }
             match writer.with_keepalive(changes.changed()).await {
                 Ok(Ok(())) => next = changes.borrow_and_update().clone(),

@@ -2,8 +2,8 @@
 //! embeds it) publishes a new copy after each change, and the program reads it without waiting, for
 //! example to route each request.
 //!
-//! A snapshot is cheap to make: it shares the items with the node's config, and the members and most
-//! owners with earlier snapshots.
+//! A snapshot is cheap to make: it shares the items with the node's config, and the members and
+//! most owners with earlier snapshots.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

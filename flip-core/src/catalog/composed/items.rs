@@ -162,8 +162,8 @@ impl ComposedModel {
 }
 
 /// Returns the items of a system after a patch: the changed items are dropped, and `new_items` are
-/// merged in by creation stamp. The first `file_count` items are those of the file. `born` returns the
-/// stamp of an added item that has not changed.
+/// merged in by creation stamp. The first `file_count` items are those of the file. `born` returns
+/// the stamp of an added item that has not changed.
 fn splice_items(
     items: &ItemList,
     file_count: usize,

@@ -1,9 +1,9 @@
 //! Loads the servers of a large cluster without parsing each of them again.
 //!
-//! Only a *sample* of the list is loaded: the servers that have changed, this one, the voters, and the
-//! first few. The others are copied from the previous config. That gives the same result as a load of
-//! the whole list, unless the loader has something to say about servers that are not in the sample.
-//! `load_by_sample` returns `None` whenever it might.
+//! Only a *sample* of the list is loaded: the servers that have changed, this one, the voters, and
+//! the first few. The others are copied from the previous config. That gives the same result as a
+//! load of the whole list, unless the loader has something to say about servers that are not in the
+//! sample. `load_by_sample` returns `None` whenever it might.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -49,8 +49,8 @@ impl ComposedModel {
         let sample = EffectiveEntries { servers, ..entries.without_servers() };
         let mut loaded = compose::load_effective(&sample, local).ok()?;
         let config = &mut loaded.config;
-        // If every server of the sample votes, the config may list no voters, whose default depends on
-        // all servers.
+        // If every server of the sample votes, the config may list no voters, whose default depends
+        // on all servers.
         let lists_voters = config.voters.len() < sampled.len();
         if !lists_voters || loaded.warnings.iter().any(|it| matches!(it.key, CatalogKey::Server(_))) {
             return None;

@@ -133,8 +133,8 @@ impl ComposedModel {
         dangling.all(|warning| matches!(warning.key, CatalogKey::Server(_)))
     }
 
-    /// Returns the id and the JSON entry of each server that the catalog has now. It begins with the
-    /// previous servers, so the catalog need not be scanned.
+    /// Returns the id and the JSON entry of each server that the catalog has now. It begins with
+    /// the previous servers, so the catalog need not be scanned.
     fn servers_after(&self, catalog: &Catalog, changed: &ChangedKeys<'_>) -> Vec<(String, Arc<str>)> {
         let known = &self.without_items.servers;
         let is_changed =
@@ -194,9 +194,9 @@ impl ComposedModel {
             }
         }
 
-        // The catalog is read again for the homes that have changed in it, and for each item that may
-        // hold a second position, of the server on which it stays. An item without a home may have
-        // one in the catalog, on a server that was missing until now and has just joined.
+        // The catalog is read again for the homes that have changed in it, and for each item that
+        // may hold a second position, of the server on which it stays. An item without a home may
+        // have one in the catalog, on a server that was missing until now and has just joined.
         let mut to_read = patch.map_or_else(Vec::new, |patch| positions_of(old_items, &patch.homes));
         to_read.extend(old_items.with(ItemProperty::Sticky).map(|(position, _)| position));
         if self.has_dangling_homes {
@@ -229,14 +229,15 @@ mod tests {
     use crate::catalog::balance::tests::library_catalog;
     use crate::catalog::composed::tests::same;
     use crate::catalog::entry::HomeKey;
+    use crate::catalog::file::parse_value;
     use crate::catalog::{CatalogRecord, LamportStamp};
 
     /// Returns the entry of a server or a home, as any member may have written it at any time.
-    fn random_entry(rng: &mut StdRng, catalog: &Catalog) -> (CatalogKey, CatalogRecord) {
-        let number = rng.random_range(2..9);
+    fn random_entry(rng: &mut StdRng, catalog: &Catalog, members: usize) -> (CatalogKey, CatalogRecord) {
+        let number = rng.random_range(2..members + 8);
         let (key, value) = if rng.random_bool(0.5) {
             let systems = [&["carts", "leader"][..], &["carts"], &[]][rng.random_range(0..3)];
-            let server = json!({"ip": format!("10.0.0.{}", rng.random_range(2..40)), "systems": systems});
+            let server = json!({"ip": format!("10.0.0.{}", rng.random_range(2..40 + 5 * members)), "systems": systems});
             (CatalogKey::Server(format!("m{number}")), server.to_string())
         } else {
             let (system, item) = [("carts", "0"), ("carts", "5"), ("leader", "0")][rng.random_range(0..3)];
@@ -252,15 +253,37 @@ mod tests {
     #[test]
     #[ignore = "sim"]
     fn a_patch_of_the_servers_equals_a_full_load() {
-        let mut patches = 0;
-        for seed in 0..40 {
+        let (patches, _) = compare_patches(1, 40);
+        assert!(patches > 800, "only {patches} of 1,600 changes were patches");
+    }
+
+    #[test]
+    #[ignore = "sim"]
+    fn a_patch_by_a_sample_of_the_servers_equals_a_full_load() {
+        let (_, samples) = compare_patches(30, 20);
+        assert!(samples > 100, "only {samples} of 800 changes were loaded by a sample");
+    }
+
+    /// Changes catalogs that begin with so many members at random. Returns the number of patches,
+    /// and of those among them that have loaded only a sample of the servers.
+    fn compare_patches(members: usize, seeds: u64) -> (usize, usize) {
+        let (mut patches, mut samples) = (0, 0);
+        for seed in 0..seeds {
             let mut rng = StdRng::seed_from_u64(seed);
-            let (mut catalog, local) = library_catalog(1, &[("carts", 8, "auto"), ("leader", 1, "never")]);
+            let (mut catalog, local) =
+                library_catalog(members, &[("carts", 8, "auto"), ("leader", 1, "never")]);
+            if members > 1 {
+                let mut cluster = parse_value(&catalog.value(&CatalogKey::Cluster).expect("settings"));
+                cluster["voters"] = json!(["m1"]);
+                let stamp = catalog.next_stamp(1);
+                let value = Some(cluster.to_string().into());
+                catalog.merge(CatalogKey::Cluster, CatalogRecord { value, stamp, born: stamp, bound: None });
+            }
             let mut known = ComposedModel::new(&catalog, &local).expect("a config");
 
             for step in 0..40 {
                 let entries: Vec<_> =
-                    (0..rng.random_range(1..4)).map(|_| random_entry(&mut rng, &catalog)).collect();
+                    (0..rng.random_range(1..4)).map(|_| random_entry(&mut rng, &catalog, members)).collect();
                 for (key, record) in &entries {
                     catalog.merge(key.clone(), record.clone());
                 }
@@ -271,12 +294,14 @@ mod tests {
                     Some(patched) => {
                         same(&patched, &whole, &format!("seed {seed} step {step}: {entries:?}"));
                         patches += 1;
+                        let sample = known.load_by_sample(&whole.without_items, &changed, &local);
+                        samples += usize::from(sample.is_some());
                         patched
                     }
                     None => whole,
                 };
             }
         }
-        assert!(patches > 800, "only {patches} of 1,600 changes were patches");
+        (patches, samples)
     }
 }

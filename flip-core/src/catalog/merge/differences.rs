@@ -9,7 +9,10 @@
 //! - If *applied* agrees with this file, a command has made the difference.
 //! - Otherwise another server's file has made it.
 
+use std::cell::LazyCell;
+
 use super::entries::{self, Entries, EntryChange, FileEdit, GLOBAL_ITEMS, Settings, VOTERS};
+use super::selection::Selection;
 use crate::catalog::entry::CatalogKey;
 use crate::catalog::file::FileLayer;
 use crate::catalog::store::Catalog;
@@ -21,10 +24,10 @@ impl Catalog {
     /// Returns the edit that makes the running config equal to the file of the server `me`. It
     /// leaves alone what flip maintains by itself: its copy of the voters, and the items that come
     /// from a pool or from a federation.
-    pub(super) fn edit_to_equal(&self, file: &Entries, me: &str) -> FileEdit {
+    pub(super) fn edit_to_equal(&self, file: &Entries, selection: &Selection, me: &str) -> FileEdit {
         // A server's interface is set only by that server's own file, so the interfaces of the
         // others are not compared.
-        let mut running = Entries::running_changes(self).without_other_interfaces(me);
+        let mut running = Entries::running(self, selection).without_other_interfaces(me);
         running.0.retain(|key, settings| file.0.contains_key(key) || !is_managed_item(key, settings));
 
         let mut edit = running.edit_to(file);
@@ -52,11 +55,12 @@ impl Catalog {
     /// Returns a line for each entry in which the running config differs from the file of the
     /// server `me`.
     pub(crate) fn differences_from(&self, file: &FileLayer, me: &str) -> Vec<String> {
-        let file = Entries::of_file(file).without_other_interfaces(me);
-        let applied = self.applied_entries();
+        let selection = Selection::between_running(self, file);
+        let file = Entries::of_file(file, &selection).without_other_interfaces(me);
+        let applied = LazyCell::new(|| self.applied_entries(&selection));
 
         let mut lines = Vec::new();
-        for (key, change) in self.edit_to_equal(&file, me) {
+        for (key, change) in self.edit_to_equal(&file, &selection, me) {
             let is_applied = applied.0.contains_key(&key);
             // `change` leads from the running config to the file. So `Add` is an entry that only
             // the file has, which was removed from the running config, and `Remove` is the reverse.

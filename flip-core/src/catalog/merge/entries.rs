@@ -10,9 +10,11 @@
 //! only real changes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use serde_json::{Map, Value, json};
 
+use super::selection::Selection;
 use crate::base::hash::finalize_u64;
 use crate::catalog::compare::format_names;
 use crate::catalog::entry::CatalogKey;
@@ -59,20 +61,14 @@ impl EntryChange {
     }
 }
 
-/// All entries of a config, each with its keys.
+/// The selected entries of a config, each with its keys.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Entries(pub(super) BTreeMap<CatalogKey, Settings>);
 
 impl Entries {
-    pub(super) fn of_file(file: &FileLayer) -> Self {
-        let mut entries = Self::default();
-        entries.insert(CatalogKey::Cluster, &file.value(&CatalogKey::Cluster).unwrap_or_default());
-        for (id, value) in &file.parts.servers {
-            entries.insert(CatalogKey::Server(id.clone()), value);
-        }
-        for system in &file.parts.systems {
-            entries.insert_system(&system.name, &system.value, &system.items);
-        }
+    pub(super) fn of_file(file: &FileLayer, selection: &Selection) -> Self {
+        let keys = file.parts.by_key.keys().filter(|key| selection.contains(key));
+        let mut entries = Self::flatten(keys, |key| file.value(key));
 
         let global_items = file.global_items();
         if !global_items.is_empty() {
@@ -82,34 +78,37 @@ impl Entries {
         entries
     }
 
-    /// Returns all entries of the running config: the config file with the edits made since.
-    pub(super) fn running_changes(catalog: &Catalog) -> Self {
-        let effective = catalog.effective();
-        let mut entries = Self::default();
-        entries.insert(CatalogKey::Cluster, &effective.cluster);
-        for (id, value) in &effective.servers {
-            entries.insert(CatalogKey::Server(id.clone()), value);
-        }
-        for system in &effective.systems {
-            entries.insert_system(&system.name, &system.value, &system.items);
-        }
-        entries
+    /// Returns entries of the running config: the config file with the edits made since.
+    pub(super) fn running(catalog: &Catalog, selection: &Selection) -> Self {
+        let edited = catalog.records().map(|(key, _)| key).filter(|key| key.as_home().is_none());
+        let keys = catalog.file().parts.by_key.keys().chain(edited).filter(|key| selection.contains(key));
+        Self::flatten(keys, |key| catalog.value(key))
     }
 
-    fn insert(&mut self, key: CatalogKey, text: &str) {
-        let settings = settings_of(&key, parse_value(text));
-        self.0.insert(key, settings);
-    }
+    /// Flattens the cluster's settings, and those of `keys` for which `text_of` has a text.
+    fn flatten<'k>(
+        keys: impl Iterator<Item = &'k CatalogKey>,
+        text_of: impl Fn(&CatalogKey) -> Option<Arc<str>>,
+    ) -> Self {
+        let cluster = parse_value(&text_of(&CatalogKey::Cluster).unwrap_or_default());
+        let mut entries = BTreeMap::from([(CatalogKey::Cluster, settings_of(&CatalogKey::Cluster, cluster))]);
+        // For each system, whether it is one of addresses; none if it was removed.
+        let mut kinds: BTreeMap<&str, Option<bool>> = BTreeMap::new();
 
-    fn insert_system(&mut self, name: &str, text: &str, items: &[(String, impl AsRef<str>)]) {
-        self.insert(CatalogKey::System(name.to_owned()), text);
-
-        let is_ip = is_ip_in_json(name, &parse_value(text));
-        for (item, value) in items {
-            let key = CatalogKey::Item(name.to_owned(), item.clone());
-            let settings = settings_of(&key, expand_short_item(parse_value(value.as_ref()), is_ip));
-            self.0.insert(key, settings);
+        for key in keys {
+            let Some(text) = text_of(key) else { continue };
+            let mut value = parse_value(&text);
+            if let CatalogKey::Item(system, _) = key {
+                let kind = kinds.entry(system).or_insert_with(|| {
+                    let text = text_of(&CatalogKey::System(system.clone()))?;
+                    Some(is_ip_in_json(system, &parse_value(&text)))
+                });
+                let Some(is_ip) = *kind else { continue };
+                value = expand_short_item(value, is_ip);
+            }
+            entries.insert(key.clone(), settings_of(key, value));
         }
+        Self(entries)
     }
 
     /// Leaves out the interfaces of all servers but `me`, because a server's interface is set only
@@ -159,6 +158,11 @@ impl Entries {
         }
         edit
     }
+}
+
+/// Returns the hash by which merges recognize a file, whatever its layout.
+pub(in crate::catalog) fn hash_of_entries(file: &FileLayer) -> u64 {
+    Entries::of_file(file, &Selection::All).hash()
 }
 
 pub(super) fn is_interface(key: &CatalogKey, path: &KeyPath) -> bool {

@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::entries::{Entries, EntryChange, GLOBAL_ITEMS, KeyPath, VOTERS};
+use super::selection::Selection;
 use super::{FileRefusal, MergePlan};
 use crate::base::hash::finalize_u64;
 use crate::base::limits::MAX_CATALOG_ENTRY_LEN;
@@ -143,12 +144,15 @@ impl Catalog {
     }
 
     /// Returns the base with all changes that files have made to it.
-    pub(super) fn applied_entries(&self) -> Entries {
-        let mut entries = Entries::of_file(self.file());
+    pub(super) fn applied_entries(&self, selection: &Selection) -> Entries {
+        let mut entries = Entries::of_file(self.file(), selection);
         for note in self.notes_with_prefix(APPLIED_PREFIX) {
             match self.read_applied(note) {
                 Some(Applied::Entry(name, Some(settings))) => {
-                    entries.0.insert(name.into(), settings.into_iter().collect());
+                    let key = name.into();
+                    if selection.contains(&key) {
+                        entries.0.insert(key, settings.into_iter().collect());
+                    }
                 }
                 Some(Applied::Entry(name, None)) => {
                     entries.0.remove(&name.into());
@@ -207,7 +211,7 @@ impl Catalog {
 
     /// Returns whether the file with this hash is the base, or was loaded since.
     pub(super) fn has_seen(&self, hash: u64) -> bool {
-        self.value(&seen_note_key(hash)).is_some() || Entries::of_file(self.file()).hash() == hash
+        self.value(&seen_note_key(hash)).is_some() || self.file().entries_hash == hash
     }
 
     fn latest_file(&self) -> Option<LatestFile> {

@@ -41,6 +41,7 @@ mod history;
 mod loaded;
 mod patch;
 mod preview;
+mod selection;
 #[cfg(test)]
 mod tests;
 
@@ -48,10 +49,12 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+pub(super) use self::entries::hash_of_entries;
 use self::entries::{Entries, EntryChange, FileEdit, KeyPath};
 pub(crate) use self::loaded::LoadedFile;
 pub use self::preview::MergePreview;
 pub(crate) use self::preview::{describe_differences, describe_effect};
+use self::selection::Selection;
 use super::change::CatalogTransaction;
 use super::compare::{EntryChanges, format_names};
 use super::entry::{CatalogKey, LamportStamp};
@@ -75,10 +78,11 @@ pub enum MergeScope {
 /// The changes that a file is about to make in a catalog.
 pub(crate) struct MergePlan<'f> {
     file: &'f FileLayer,
-    /// The content of the file, and its hash. Like `applied` and `loaded`, the content lacks the
-    /// network interfaces of other servers, because only a server's own file sets its interface.
+    /// The entries that the file may change. The three `Entries` below have only these.
+    selection: Selection,
+    /// The content of the file. Like `applied` and `loaded`, it lacks the network interfaces of
+    /// other servers, because only a server's own file sets its interface.
     entries: Entries,
-    hash: u64,
     applied: Entries,
     loaded: Option<Entries>,
     /// The changes to make in *applied*.
@@ -101,32 +105,42 @@ impl<'f> MergePlan<'f> {
         me: &str,
         scope: MergeScope,
     ) -> Result<Self, FileRefusal> {
-        let entries = Entries::of_file(file).without_other_interfaces(me);
-        let applied = catalog.applied_entries().without_other_interfaces(me);
-        let loaded =
-            catalog.loaded_file().map(|loaded| Entries::of_file(&loaded.file).without_other_interfaces(me));
-        let hash = entries.hash();
-        let is_seen = catalog.has_seen(hash);
+        let loaded_file = catalog.loaded_file().map(|loaded| &loaded.file);
+        let selection = match (scope, loaded_file) {
+            (MergeScope::Changes, Some(loaded)) => Selection::between(loaded, file),
+            _ => Selection::All,
+        };
+        let entries_of = |file| Entries::of_file(file, &selection).without_other_interfaces(me);
+        let (entries, loaded) = (entries_of(file), loaded_file.map(entries_of));
+        let applied = catalog.applied_entries(&selection).without_other_interfaces(me);
+        let is_seen = catalog.has_seen(file.entries_hash);
 
         let mut applied_changes = applied.edit_to(&entries);
         let running_changes = match scope {
-            MergeScope::Everything => catalog.edit_to_equal(&entries, me),
+            MergeScope::Everything => catalog.edit_to_equal(&entries, &selection, me),
             MergeScope::Changes => {
                 if let Some(loaded) = &loaded {
                     applied_changes = common_changes(&loaded.edit_to(&entries), applied_changes);
                 }
 
-                let counts_again = |loaded| is_latest_or_revert(catalog, hash, loaded, &applied);
+                let counts_again = |loaded| is_latest_or_revert(catalog, file, loaded);
                 let is_old_copy = is_seen
                     && changes_shared_keys(&applied_changes)
-                    && !loaded.as_ref().is_some_and(counts_again);
+                    && !loaded_file.is_some_and(counts_again);
                 if is_old_copy {
                     return Err(FileRefusal::OldCopy(describe(&applied_changes)));
                 }
 
                 let mut running_changes = applied_changes.clone();
                 if let Some(loaded) = &loaded {
-                    drop_repeated_changes(&mut running_changes, catalog, &entries, loaded, &applied);
+                    drop_repeated_changes(
+                        &mut running_changes,
+                        catalog,
+                        &selection,
+                        &entries,
+                        loaded,
+                        &applied,
+                    );
                 }
                 running_changes
             }
@@ -142,7 +156,16 @@ impl<'f> MergePlan<'f> {
         // A known file is recorded again if it changes *applied*, as a revert does, or if the
         // catalog has to remember its higher `version`.
         let becomes_latest = !is_seen || !applied_changes.is_empty() || raises_version;
-        Ok(Self { file, entries, hash, applied, loaded, applied_changes, running_changes, becomes_latest })
+        Ok(Self {
+            file,
+            selection,
+            entries,
+            applied,
+            loaded,
+            applied_changes,
+            running_changes,
+            becomes_latest,
+        })
     }
 
     /// Returns whether the catalog stays as it is.
@@ -156,7 +179,7 @@ impl<'f> MergePlan<'f> {
     /// If the file would undo a command, and may be older than it.
     pub(crate) fn check_order_at_start(&self, catalog: &Catalog) -> Result<(), FileRefusal> {
         // Flattening the running config is slow, and few keys have a value that was not loaded.
-        let running = LazyCell::new(|| Entries::running_changes(catalog));
+        let running = LazyCell::new(|| Entries::running(catalog, &self.selection));
         let undoes_command = |key: &CatalogKey, path: &KeyPath| {
             let value = running.value(key, path);
             let is_by_command = running.0.contains_key(key) && value != self.applied.value(key, path);
@@ -229,7 +252,7 @@ impl<'f> MergePlan<'f> {
 
         stamp.count += 1;
         if self.becomes_latest {
-            changes.record_seen(catalog, self.hash, self.file.version, stamp);
+            changes.record_seen(catalog, self.file.entries_hash, self.file.version, stamp);
         }
         if made_changes.iter().any(|(key, change)| change.may_leave_references(key)) {
             changes.remove_dangling_references(catalog, &servers_before, changes.len(), stamp);
@@ -238,19 +261,19 @@ impl<'f> MergePlan<'f> {
     }
 }
 
-/// Returns whether a file with this hash counts although it was seen before (F3). `loaded` is the
-/// file that this server had before it.
-fn is_latest_or_revert(catalog: &Catalog, hash: u64, loaded: &Entries, applied: &Entries) -> bool {
+/// Returns whether a file counts although it was seen before (F3). `loaded` is the file that
+/// this server had before it.
+fn is_latest_or_revert(catalog: &Catalog, file: &FileLayer, loaded: &FileLayer) -> bool {
     // The latest file is never an old copy. It may still have changes to make: the server that
     // merged it first applied only the keys that differed from that server's *loaded* (F1).
     let latest = catalog.latest_file_hash();
-    if latest == Some(hash) {
+    if latest == Some(file.entries_hash) {
         return true;
     }
 
     // This server was up to date, so the earlier file is a revert.
-    let loaded_hash = loaded.hash();
-    latest == Some(loaded_hash) || loaded_hash == applied.hash()
+    latest == Some(loaded.entries_hash)
+        || loaded.entries_hash == catalog.applied_entries(&Selection::All).hash()
 }
 
 /// Returns the changes that are in both edits (F1 and F2). One leads from *loaded* to the file, and
@@ -280,12 +303,13 @@ fn common_changes(from_loaded: &FileEdit, from_applied: FileEdit) -> FileEdit {
 fn drop_repeated_changes(
     edit: &mut FileEdit,
     catalog: &Catalog,
+    selection: &Selection,
     file: &Entries,
     loaded: &Entries,
     applied: &Entries,
 ) {
     // Flattening the running config is slow, and is needed only for the rare repeated change.
-    let running = LazyCell::new(|| Entries::running_changes(catalog));
+    let running = LazyCell::new(|| Entries::running(catalog, selection));
 
     edit.retain(|key, change| {
         let EntryChange::Change(paths) = change else { return true };

@@ -1,5 +1,5 @@
-//! The list of changes between two versions of a system's items. Chunks that both versions share are
-//! skipped, so finding the changes costs little more than making them.
+//! The list of changes between two versions of a system's items. Chunks that both versions share
+//! are skipped, so finding the changes costs little more than making them.
 
 use std::sync::Arc;
 
@@ -148,8 +148,8 @@ impl ItemChanges {
     }
 }
 
-/// Makes room for more entries in a vector that has one for each item. It grows by an eighth, because
-/// doubling would waste much of a node's memory.
+/// Makes room for more entries in a vector that has one for each item. It grows by an eighth,
+/// because doubling would waste much of a node's memory.
 pub(crate) fn reserve_sparingly<T>(column: &mut Vec<T>, more: usize) {
     if column.capacity() - column.len() < more {
         column.reserve_exact(more.max(column.len() / 8));

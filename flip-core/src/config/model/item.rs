@@ -1,5 +1,5 @@
-//! An item of a [`Model`](super::Model). Most items of a large system differ only in their names and
-//! homes, so they share all other settings.
+//! An item of a [`Model`](super::Model). Most items of a large system differ only in their names
+//! and homes, so they share all other settings.
 
 use std::ops::Deref;
 use std::sync::Arc;

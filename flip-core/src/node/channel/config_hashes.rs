@@ -1,7 +1,7 @@
 //! The content hash of the node's config, in each format that a server may use.
 //!
-//! The summed format costs next to nothing, so it is computed for each config. The formats of earlier
-//! releases take a pass over all items, and are computed only when such a server needs one.
+//! The summed format costs next to nothing, so it is computed for each config. The formats of
+//! earlier releases take a pass over all items, and are computed only when such a server needs one.
 
 use std::sync::{Arc, OnceLock};
 

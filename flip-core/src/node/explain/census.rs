@@ -1,9 +1,10 @@
 //! Sorts the items into classes, so that an answer about thousands of them need not examine each.
 //!
 //! An item is *regular* if it has no settings that concern placement, it is active on its assigned
-//! server and known nowhere else, and nothing is wrong with it. The regular items of one system, holder
-//! and policy form a *class*. All that the status says of one of them is true of the others, except
-//! for names and times. So only the first of each class is *examined*, with all irregular items.
+//! server and known nowhere else, and nothing is wrong with it. The regular items of one system,
+//! holder and policy form a *class*. All that the status says of one of them is true of the others,
+//! except for names and times. So only the first of each class is *examined*, with all irregular
+//! items.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
-//! A snapshot of the status. The event loop takes it, and a reader turns it into the whole status on
-//! another thread. It has an entry only for the items that the `Census` examines, and a few numbers for
-//! each of the others.
+//! A snapshot of the status. The event loop takes it, and a reader turns it into the whole status
+//! on another thread. It has an entry only for the items that the `Census` examines, and a few
+//! numbers for each of the others.
 
 use std::sync::Arc;
 
@@ -42,12 +42,21 @@ impl Observer<'_> {
             regular.map(|at| LocalDetails { lease_ms: self.lease_ms(at, now), link: self.link_status(at) });
         StatusSnapshot { details: details.collect(), abridged, census, config: Arc::clone(&cx.config), now }
     }
+
+    /// Checks that a snapshot says the same of each item as an examination of the item does.
+    #[cfg(any(test, feature = "harness"))]
+    pub(crate) fn check_items_of(&self, status: &Status, now: Time) {
+        for (at, item) in self.base.cx.item_refs().zip(&status.items) {
+            assert_eq!(*item, self.item_status(at, now), "the item differs from the first of its class");
+        }
+    }
 }
 
 impl StatusSnapshot {
-    /// Returns the status without most of its items, to add what the node does not know.
-    pub const fn abridged_mut(&mut self) -> &mut Status {
-        &mut self.abridged
+    /// Returns the status without most of its items, and without its summary.
+    #[must_use]
+    pub const fn abridged(&self) -> &Status {
+        &self.abridged
     }
 
     /// Returns the number of items that [`Self::into_status`] has to add.

@@ -1,7 +1,8 @@
 //! Builds the answer to `flip status` ([`Status`]) from this node's view of its members and items.
 //!
-//! `Observer::abridged_status` only copies state into the report's types, whose fields are documented in
-//! `report::status`. Servers are positions in the config here, and names in the report.
+//! `Observer::abridged_status` only copies state into the report's types, whose fields are
+//! documented in `report::status`. Servers are positions in the config here, and names in the
+//! report.
 
 use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
@@ -20,8 +21,8 @@ use crate::report::status::{
 
 impl Observer<'_> {
     /// Returns the status with only the items that a census examines, which is enough to judge the
-    /// cluster's health. It lacks the summary and the hints. It also leaves `federation`, `privileges` and
-    /// `fence` empty, because the node does not know them.
+    /// cluster's health. It lacks the summary and the hints. It also leaves `federation`,
+    /// `privileges` and `fence` empty, because the node does not know them.
     pub(super) fn abridged_status(&self, census: &Census, now: Time) -> Status {
         let LowerLayers { cx, members, .. } = self.base;
         // The id of the view leaves out retired servers, which are still up but no longer in the

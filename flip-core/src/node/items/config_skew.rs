@@ -57,8 +57,8 @@ impl Items {
         skewed.flat_map(|server| self.table.assigned_to(server)).collect()
     }
 
-    /// Schedules a look for stranded items, because this node or a peer has changed its config. That
-    /// takes a pass over all items, so a large cluster first gives the change time to spread.
+    /// Schedules a look for stranded items, because this node or a peer has changed its config.
+    /// That takes a pass over all items, so a large cluster first gives the change time to spread.
     pub(crate) fn on_config_skew_changed(&mut self, base: &mut LowerLayers) {
         if !base.cx.can_be_overloaded() {
             self.look_for_stranded_items(base);

@@ -289,8 +289,8 @@ impl StepQueue {
         self.requested_sweep.filter(|_| self.is_sweep_due() && self.sweep_remaining.is_empty())
     }
 
-    /// Begins a sweep over these items, which are in ascending order. `overload_factor` lengthens the
-    /// pause between sweeps in an overloaded cluster, and is otherwise 1.
+    /// Begins a sweep over these items, which are in ascending order. `overload_factor` lengthens
+    /// the pause between sweeps in an overloaded cluster, and is otherwise 1.
     fn begin_sweep(&mut self, items: Vec<ItemRef>, overload_factor: u32) {
         self.requested_sweep = None;
         self.next_sweep = self.now + sweep_interval(items.len()) * overload_factor;

@@ -1,8 +1,8 @@
 //! Decides which items a change concerns, so that its cost does not follow the number of all items.
 //!
 //! An item is *at rest* if it is active here and belongs here alone, or if it is in standby and
-//! belongs elsewhere. Such an item waits for nothing. So it needs no step after a new placement that
-//! leaves it where it is, or when a peer changes its config. All other items are *unsettled*.
+//! belongs elsewhere. Such an item waits for nothing. So it needs no step after a new placement
+//! that leaves it where it is, or when a peer changes its config. All other items are *unsettled*.
 //!
 //! That does not hold for a *monitored* system, whose items depend on checks, links or scripts too.
 

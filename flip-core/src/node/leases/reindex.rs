@@ -1,5 +1,6 @@
 //! Carries the state of the leases over to a new config. Servers may have other positions there,
-//! which `IndexMap` translates. Items are known by their slots in the `ItemIndex`, which do not move.
+//! which `IndexMap` translates. Items are known by their slots in the `ItemIndex`, which do not
+//! move.
 
 use crate::base::id::ItemId;
 use crate::base::limits;
@@ -9,8 +10,8 @@ use crate::node::channel::ctx::Ctx;
 use crate::node::leases::{NodeLeases, heartbeat, lease_quorum, uses_leases_or_lifetimes};
 
 impl NodeLeases {
-    /// Empties the slots of items that the config no longer has. None of them may be claimed here, or
-    /// promised to a server.
+    /// Empties the slots of items that the config no longer has. None of them may be claimed here,
+    /// or promised to a server.
     pub(crate) fn forget_items(&mut self, vacated: &[(usize, ItemId)]) {
         for &(slot, id) in vacated {
             debug_assert!(!self.is_claimed(slot), "a claimed item must stay in the config");
@@ -24,8 +25,8 @@ impl NodeLeases {
             self.first_lease_deadlines.remove(&slot);
         }
 
-        // The counter keeps the last accepted token of each item. Dropping all is safe, because it then
-        // accepts only tokens above all known ones.
+        // The counter keeps the last accepted token of each item. Dropping all is safe, because it
+        // then accepts only tokens above all known ones.
         if !vacated.is_empty() {
             self.token_counter.forget_items();
         }

@@ -13,9 +13,9 @@
 //! - `on_config_hashes` gets both hashes from the periodic comparison of states, and warns the
 //!   operator only of a difference that lasts.
 //!
-//! Releases differ in how they compute `content_hash` (`DigestFormat`). This node accepts each format
-//! that a server's release may use, and answers in the one that the server has used. Until it knows
-//! better, it assumes its own release.
+//! Releases differ in how they compute `content_hash` (`DigestFormat`). This node accepts each
+//! format that a server's release may use, and answers in the one that the server has used. Until
+//! it knows better, it assumes its own release.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -64,8 +64,8 @@ impl Membership {
         cx.content_hashes.in_format(self.records.get(server).format_to_send(cx))
     }
 
-    /// Tells a server again which config this node runs, if it has turned out to need another hash than
-    /// `former_hash`, which it would take for that of another config.
+    /// Tells a server again which config this node runs, if it has turned out to need another hash
+    /// than `former_hash`, which it would take for that of another config.
     pub(super) fn resend_digest_if_changed(&mut self, cx: &mut Ctx, server: usize, former_hash: u64) {
         if self.content_hash_for(cx, server) != former_hash {
             self.ping(cx, server, PingPurpose::Probe);
@@ -161,8 +161,8 @@ impl Membership {
 }
 
 impl ServerRecord {
-    /// Returns whether the server and this node both announce the summed format; none if that is not
-    /// known.
+    /// Returns whether the server and this node both announce the summed format; none if that is
+    /// not known.
     fn has_summed_digests(&self, cx: &Ctx) -> Option<bool> {
         if cx.voting.feature_version() < SUMMED_DIGEST_VERSION {
             return Some(false);
@@ -179,8 +179,8 @@ impl ServerRecord {
         }
     }
 
-    /// Returns the format in which a digest from the server stands for this node's config; none if the
-    /// server runs another config.
+    /// Returns the format in which a digest from the server stands for this node's config; none if
+    /// the server runs another config.
     fn format_of(&self, cx: &Ctx, digest: u32) -> Option<DigestFormat> {
         let digest_in = |format| fold_config_digest(cx.voters_hash, cx.content_hashes.in_format(format));
         self.possible_formats(cx).iter().copied().find(|format| digest_in(*format) == digest)
@@ -189,7 +189,8 @@ impl ServerRecord {
     fn format_to_send(&self, cx: &Ctx) -> DigestFormat {
         match (self.has_summed_digests(cx), self.config.format) {
             (Some(true), _) => DigestFormat::Summed,
-            // For a small config the formats are mostly equal, so `Summed` in the record proves nothing.
+            // For a small config the formats are mostly equal, so `Summed` in the record proves
+            // nothing.
             (Some(false), None | Some(DigestFormat::Summed)) => DigestFormat::Listed,
             (_, format) => format.unwrap_or(DigestFormat::Summed),
         }

@@ -137,7 +137,8 @@ impl ReplicaManager {
 
         items.on_config_skew_changed(base);
         items.on_items_changed(base, index_map);
-        // A config from the catalog keeps its list of servers only if nothing but items has changed.
+        // A config from the catalog keeps its list of servers only if nothing but items has
+        // changed.
         if !old.servers.is_shared_with(&base.cx.config.servers) {
             items.table.schedule_all();
         }

@@ -73,9 +73,9 @@ pub(crate) fn unprotected_items_given_faults(
         let mut holders = state.present.live_holders(spec);
         let Some(holder) = holders.next() else { continue };
 
-        // In a replicated system, several servers hold the item at once. A second holder whose checks
-        // pass protects the item, unless it needs a lease: the first holder's death may also end the
-        // quorum that renews the lease.
+        // In a replicated system, several servers hold the item at once. A second holder whose
+        // checks pass protects the item, unless it needs a lease: the first holder's death may also
+        // end the quorum that renews the lease.
         let has_other_replica = config.systems[item.system].kind == SystemKind::Replicate
             && spec.policy.isolated != IsolationPolicy::Drop
             && holders.any(|other| state.present.fitness(other, spec) == Fitness::Fit);

@@ -1,9 +1,10 @@
 //! Gives each item of the config one number, its *slot*, by which the lease tables know it. The
 //! lease rules also call it the item's position.
 //!
-//! The config has a list of systems, each with a list of items, and an `ItemRef` indexes both lists.
-//! It changes when an earlier item is removed. A slot stays for as long as the config has the item,
-//! and then goes to a later item. It is never on the wire, where the `ItemId` names the item.
+//! The config has a list of systems, each with a list of items, and an `ItemRef` indexes both
+//! lists. It changes when an earlier item is removed. A slot stays for as long as the config has
+//! the item, and then goes to a later item. It is never on the wire, where the `ItemId` names the
+//! item.
 
 use hashbrown::HashTable;
 

@@ -115,8 +115,8 @@ pub enum ClaimDecision {
 }
 
 impl LeaseVoter {
-    /// Creates a voter that has just started and may have forgotten promises, for leases of `lease`.
-    /// `_items`, the number of items, is unused.
+    /// Creates a voter that has just started and may have forgotten promises, for leases of
+    /// `lease`. `_items`, the number of items, is unused.
     #[must_use]
     pub fn new(_items: usize, lease: Duration, now: Time) -> Self {
         Self {

@@ -111,23 +111,24 @@ impl EventLoop {
         self.metrics.encode(node, self.inbox.requests.len(), completions, clock::now())
     }
 
-    /// Returns the node's status. Only a script may get a cached one.
-    pub(in crate::flip) fn status(&mut self, node: &Node, origin: RequestOrigin) -> Arc<Status> {
+    /// Returns the node's status for a script, which may be a cached one.
+    pub(in crate::flip) fn status_for_script(&mut self, node: &Node) -> Arc<Status> {
         let now = clock::now();
-        if origin == RequestOrigin::Script
-            && let Some((made_at, cached)) = &self.cached_status
+        if let Some((made_at, cached)) = &self.cached_status
             && now.since(*made_at) < STATUS_CACHE_TTL
         {
             return Arc::clone(cached);
         }
 
-        let mut status = node.status(now);
-        status.fence = self.systems.fence();
-        // The embedding program adds the details that only it knows.
-        self.program.picture(&mut status);
-
-        let status = Arc::new(status);
+        let status = self.complete_status(node.status(now));
         self.cached_status = Some((now, Arc::clone(&status)));
         status
+    }
+
+    /// Adds to a status of the node what only the systems and the embedding program know.
+    pub(in crate::flip) fn complete_status(&self, mut status: Status) -> Arc<Status> {
+        status.fence = self.systems.fence();
+        self.program.picture(&mut status);
+        Arc::new(status)
     }
 }

@@ -3,6 +3,7 @@
 //! `Handle::request` runs a closure in the node's event loop, and returns `None` if the node has
 //! ended.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use flip_core::catalog::Catalog;
@@ -15,20 +16,38 @@ use tokio::sync::broadcast;
 
 #[cfg(doc)]
 use super::EVENT_QUEUE_CAPACITY;
-use super::{Handle, NodeEvent, RequestOrigin};
+use super::{Handle, NodeEvent};
 use crate::flip::history::HistoryReader;
 use crate::linux::clock;
+
+/// A status with more items than this is built on another thread. For fewer, the detour would cost
+/// more than the work.
+const MAX_ITEMS_ON_LOOP: usize = 256;
 
 impl Handle {
     /// Returns the current status; `None` if the node has ended. If the node does not run yet, this
     /// waits for it.
     pub async fn status(&self) -> Option<Arc<Status>> {
-        self.status_for(RequestOrigin::Operator).await
+        let answer = self.request(|event_loop, driver| {
+            let snapshot = driver.node.status_snapshot(clock::now());
+            if snapshot.omitted_items() > MAX_ITEMS_ON_LOOP {
+                return ControlFlow::Continue(snapshot);
+            }
+            ControlFlow::Break(event_loop.complete_status(snapshot.into_status()))
+        });
+
+        match answer.await? {
+            ControlFlow::Break(status) => Some(status),
+            ControlFlow::Continue(snapshot) => {
+                let status = tokio::task::spawn_blocking(|| snapshot.into_status()).await.ok()?;
+                self.request(|event_loop, _| event_loop.complete_status(status)).await
+            }
+        }
     }
 
-    /// Like `status`, but a script may get a cached status.
-    pub(in crate::flip) async fn status_for(&self, origin: RequestOrigin) -> Option<Arc<Status>> {
-        self.request(move |event_loop, driver| event_loop.status(&driver.node, origin)).await
+    /// Like `status`, but it may be a cached one.
+    pub(in crate::flip) async fn status_for_script(&self) -> Option<Arc<Status>> {
+        self.request(|event_loop, driver| event_loop.status_for_script(&driver.node)).await
     }
 
     /// Like `status`, for the members and some items.

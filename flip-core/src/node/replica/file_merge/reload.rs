@@ -5,9 +5,11 @@
 //!
 //! A file with `"reload": "replace"` needs no comparison, and is queued at once.
 
+use std::sync::Arc;
+
 use super::{MergeRequest, SLOW_VOTER_TIMEOUT};
 use crate::base::limits;
-use crate::catalog::{FileRefusal, MergeScope, ResolvedScript};
+use crate::catalog::{FileLayer, FileRefusal, LocalSettings, MergeScope, ResolvedScript};
 use crate::config::ReloadMode;
 use crate::interface::{ChangeOptions, CommandFailure};
 use crate::io::Command;
@@ -23,14 +25,18 @@ impl ReplicaManager {
         base: &mut LowerLayers,
         requester: Requester,
         command: &Command,
-        options: ChangeOptions,
+        mut options: ChangeOptions,
     ) {
         let scope = options.scope;
         let (Command::File { text, scripts }, force) = command.split_force() else {
             return self.answer_edit(base, requester, Err("the command has no config file".into()));
         };
 
-        if ReloadMode::of_text(text) == ReloadMode::Replace {
+        let parsed = options.parsed_file.take().map(Arc::unwrap_or_clone);
+        let merges = parsed
+            .as_ref()
+            .map_or_else(|| ReloadMode::of_text(text) == ReloadMode::Merge, |(_, local)| local.merges);
+        if !merges {
             // The option `--replace` is only for files that are merged. This file replaces the
             // config by having a higher `version`.
             if scope == MergeScope::Everything {
@@ -40,7 +46,7 @@ impl ReplicaManager {
             return self.submit(base, requester, command, options);
         }
 
-        match self.read_reload(base, text, scripts, scope) {
+        match self.read_reload(base, text, scripts, parsed, scope) {
             Ok(change) => {
                 let request =
                     EditRequest { requester, force, options, ..EditRequest::internal(change, base.cx.now) };
@@ -55,6 +61,7 @@ impl ReplicaManager {
         base: &LowerLayers,
         text: &str,
         scripts: &[ResolvedScript],
+        parsed: Option<(FileLayer, LocalSettings)>,
         scope: MergeScope,
     ) -> Result<RequestedChange, CommandFailure> {
         refuse_if_leaving(base)?;
@@ -62,7 +69,10 @@ impl ReplicaManager {
         // edits.
         let allows_incomplete = true;
         let replica = self.check_editable(allows_incomplete)?;
-        let (file, local) = read_file(&replica.local, text, scripts)?;
+        let (file, local) = match parsed {
+            Some((file, local)) => (file, replica.local.succeeded_by(local)),
+            None => read_file(&replica.local, text, scripts)?,
+        };
         let merge = MergeRequest { file, local: Some(local), scope, may_lack_edits: false };
         Ok(RequestedChange::MergeFile(Box::new(merge)))
     }

@@ -2,13 +2,20 @@
 //!
 //! Building a status of a thousand items takes longer than the rest of a turn of the event loop. So
 //! after a status that took the time `t`, the next one waits for `9 * t`. That limits the cost to a
-//! tenth of the loop's time, however frequent the changes and however slow the machine. No change
+//! tenth of a thread's time, however frequent the changes and however slow the machine. No change
 //! is lost, because the next status includes all changes since the last one.
+
+use std::time::Duration;
 
 use flip_core::Time;
 
 /// The pause after a status, as a multiple of the time that it took to make.
 const BACKOFF_FACTOR: u32 = 9;
+
+/// Returns how long to wait after work that took this long.
+pub fn pause_after(cost: Duration) -> Duration {
+    cost * BACKOFF_FACTOR
+}
 
 /// Decides when the next status may be made.
 #[derive(Debug, Default)]
@@ -28,7 +35,7 @@ impl StatusThrottle {
 
     /// Notes that a status was made, and how long that took.
     pub fn record_cost(&mut self, began: Time, ended: Time) {
-        self.not_before = ended + ended.since(began) * BACKOFF_FACTOR;
+        self.not_before = ended + pause_after(ended.since(began));
     }
 
     /// Returns when the status is due that could not be made before.
@@ -39,8 +46,6 @@ impl StatusThrottle {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]

@@ -48,6 +48,10 @@ use crate::net::witness::Witness;
 use crate::run::commands::CommandRegistry;
 use crate::system::SystemReport;
 
+/// With more items than this, a status is built and a config is freed on another thread. With fewer,
+/// the detour would cost more than the work.
+pub(super) const MAX_ITEMS_ON_LOOP: usize = 1024;
+
 /// The event that ended a wait.
 ///
 /// An `item: ItemRef` here has the system's own numbers. It is translated to a position only when
@@ -469,7 +473,10 @@ impl EventLoop {
         self.commands.configure(&config);
         self.notifier.config_changed();
         self.cached_status = None;
-        self.config = config;
+        let previous = std::mem::replace(&mut self.config, config);
+        if previous.systems.iter().map(|system| system.items.len()).sum::<usize>() > MAX_ITEMS_ON_LOOP {
+            tokio::task::spawn_blocking(move || drop(previous));
+        }
         self.sync_members(node);
     }
 

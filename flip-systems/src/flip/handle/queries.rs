@@ -17,12 +17,9 @@ use tokio::sync::broadcast;
 #[cfg(doc)]
 use super::EVENT_QUEUE_CAPACITY;
 use super::{Handle, NodeEvent};
+use crate::flip::event_loop::MAX_ITEMS_ON_LOOP;
 use crate::flip::history::HistoryReader;
 use crate::linux::clock;
-
-/// A status with more items than this is built on another thread. For fewer, the detour would cost
-/// more than the work.
-const MAX_ITEMS_ON_LOOP: usize = 256;
 
 impl Handle {
     /// Returns the current status; `None` if the node has ended. If the node does not run yet, this

@@ -41,7 +41,7 @@ pub(super) struct SystemTable {
 
 /// A system of the config.
 struct ServedSystem {
-    /// Its config as of the last change.
+    /// Its config as of the last change. Of an item, only what its hooks see is up to date.
     spec: Spec,
     instances: Vec<SystemInstance>,
     /// By the position of the item in the config; `None` until an instance is opened for it.
@@ -191,10 +191,11 @@ impl SystemTable {
 
     /// Adds an instance that was opened. `spec` is its whole system.
     pub(super) fn insert(&mut self, pending: &InstanceSpec, object: Arc<dyn System>, spec: &Spec) {
-        let served = self.systems.entry(pending.position).or_insert_with(|| ServedSystem::new(spec));
+        let served = self.systems.entry(pending.position).or_insert_with(|| ServedSystem::of(spec.clone()));
         let instance = served.instances.len();
+        let unserved = spec.items.iter().enumerate().filter(|(at, _)| served.item_locations[*at].is_none());
         let positions: BTreeMap<ItemId, usize> =
-            spec.items.iter().enumerate().map(|(position, item)| (item.id, position)).collect();
+            unserved.map(|(position, item)| (item.id, position)).collect();
 
         let mut items = Vec::with_capacity(pending.system.items.len());
         for (index, item) in pending.system.items.iter().enumerate() {
@@ -236,14 +237,14 @@ impl SystemTable {
                 // A system stays open after this server has left it, because its items may still be
                 // here.
                 Some(known) => known,
-                None if config.my().systems.contains(&position) => ServedSystem::new(spec),
+                None if config.my().systems.contains(&position) => ServedSystem::of(spec.clone()),
                 None => continue,
             };
             let served = known.apply_config(spec, &mut obsolete);
 
-            let items = served.unserved_items();
+            let items = served.unserved_items(spec);
             if !items.is_empty() || served.instances.is_empty() {
-                let system = Spec { items: items.into_iter().cloned().collect(), ..spec.clone() };
+                let system = spec.with_items(items.into_iter().cloned().collect());
                 to_open.push(InstanceSpec { position, number: self.next_number, system });
                 self.next_number += 1;
             }
@@ -275,9 +276,9 @@ impl SystemTable {
 }
 
 impl ServedSystem {
-    fn new(spec: &Spec) -> Self {
+    fn of(spec: Spec) -> Self {
         let locations = vec![None; spec.items.len()];
-        Self { spec: spec.clone(), instances: Vec::new(), item_locations: locations, unopened: Vec::new() }
+        Self { spec, instances: Vec::new(), item_locations: locations, unopened: Vec::new() }
     }
 
     fn location_of(&self, position: usize) -> Option<ItemLocation> {
@@ -285,8 +286,8 @@ impl ServedSystem {
     }
 
     /// Returns the items that no instance serves.
-    fn unserved_items(&self) -> Vec<&Item> {
-        let located = self.spec.items.iter().zip(&self.item_locations);
+    fn unserved_items<'s>(&self, spec: &'s Spec) -> Vec<&'s Item> {
+        let located = spec.items.iter().zip(&self.item_locations);
         located.filter(|(_, location)| location.is_none()).map(|(item, _)| item).collect()
     }
 
@@ -294,26 +295,39 @@ impl ServedSystem {
     fn apply_config(self, spec: &Spec, obsolete: &mut Vec<SystemInstance>) -> Self {
         // If the settings of the system that its hooks see differ, no item keeps its instance.
         let has_same_hook_settings = self.spec.is_same_for_hooks(spec);
-        let kept_items = if has_same_hook_settings {
-            self.kept_items(spec)
+        // Most changes leave the beginning of the list as it is, which is then not copied.
+        let pairs = self.spec.items.iter().zip(&spec.items);
+        let unchanged = pairs
+            .take_while(|(old, new)| old.id == new.id && spec.are_items_same_for_hooks(old, new))
+            .count();
+        let new_positions = if has_same_hook_settings {
+            self.new_positions(spec, unchanged)
         } else {
-            vec![BTreeMap::new(); self.instances.len()]
+            vec![None; self.spec.items.len()]
         };
         // An instance without items is obsolete, but an unchanged system without items keeps one.
         let keeps_empty_instance =
             has_same_hook_settings && spec.items.is_empty() && self.unopened.is_empty();
 
-        let mut next = Self::new(spec);
-        for (mut instance, kept) in self.instances.into_iter().zip(kept_items) {
-            instance.keep_only(&kept);
+        let mut items = self.spec.items;
+        items.truncate(unchanged);
+        items.extend_from_slice(&spec.items[unchanged..]);
+        let mut next = Self::of(spec.with_items(items));
 
-            let stays = !kept.is_empty() || (keeps_empty_instance && next.instances.is_empty());
+        for mut instance in self.instances {
+            // A stand-in keeps no item, so that the next config tries again to open an instance.
+            let is_open = !self.unopened.contains(&instance.number);
+            instance.move_items(|position| new_positions[position].filter(|_| is_open));
+
+            let has_items = instance.item_positions.iter().any(Option::is_some);
+            let stays = has_items || (keeps_empty_instance && next.instances.is_empty());
             if !stays {
                 obsolete.push(instance);
                 continue;
             }
 
-            for (index, position) in kept {
+            for (index, position) in instance.item_positions.iter().enumerate() {
+                let Some(position) = *position else { continue };
                 next.item_locations[position] = Some(ItemLocation { instance: next.instances.len(), index });
             }
             next.instances.push(instance);
@@ -321,28 +335,21 @@ impl ServedSystem {
         next
     }
 
-    /// Returns one map for each instance, with the items that it goes on serving: from the item's
-    /// index in the instance to its position in `spec`. An item is kept if its hooks see no
-    /// difference, and its instance is no stand-in.
-    fn kept_items(&self, spec: &Spec) -> Vec<BTreeMap<usize, usize>> {
-        let mut served: BTreeMap<ItemId, (&Item, ItemLocation)> = BTreeMap::new();
-        for (item, location) in self.spec.items.iter().zip(&self.item_locations) {
-            if let Some(location) = *location
-                && !self.unopened.contains(&self.instances[location.instance].number)
-            {
-                served.insert(item.id, (item, location));
-            }
-        }
-
-        let mut kept = vec![BTreeMap::new(); self.instances.len()];
-        for (position, item) in spec.items.iter().enumerate() {
-            if let Some(&(previous, location)) = served.get(&item.id)
-                && spec.are_items_same_for_hooks(previous, item)
-            {
-                kept[location.instance].insert(location.index, position);
-            }
-        }
-        kept
+    /// Returns for each item its position in `spec`; none if it is gone, or if its hooks would see a
+    /// difference. The first `unchanged` items are known to stay.
+    fn new_positions(&self, spec: &Spec, unchanged: usize) -> Vec<Option<usize>> {
+        let positions: BTreeMap<ItemId, usize> = spec
+            .items
+            .iter()
+            .enumerate()
+            .skip(unchanged)
+            .map(|(position, item)| (item.id, position))
+            .collect();
+        let others = self.spec.items[unchanged..].iter().map(|item| {
+            let position = positions.get(&item.id).copied();
+            position.filter(|position| spec.are_items_same_for_hooks(item, &spec.items[*position]))
+        });
+        (0..unchanged).map(Some).chain(others).collect()
     }
 }
 
@@ -358,10 +365,10 @@ impl SystemInstance {
         positions.filter_map(|(index, position)| Some((index, &spec.items[(*position)?]))).collect()
     }
 
-    /// Gives the items in `kept` their new positions, and makes the system forget the others.
-    fn keep_only(&mut self, kept: &BTreeMap<usize, usize>) {
+    /// Gives the items their new positions, and makes the system forget those that get none.
+    fn move_items(&mut self, new_position_of: impl Fn(usize) -> Option<usize>) {
         for (index, position) in self.item_positions.iter_mut().enumerate() {
-            let new_position = kept.get(&index).copied();
+            let new_position = position.and_then(&new_position_of);
             if position.is_some() && new_position.is_none() {
                 self.system.forget(index);
             }

@@ -34,6 +34,7 @@ use rand::{RngExt, SeedableRng};
 
 use self::gate::Gate;
 use self::outage::Reply;
+use crate::node::replica::join;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
@@ -317,7 +318,7 @@ impl Discovery {
         let opened = Greeting::open(cx.channel.seals.opening_keys(), &cx.config.cluster_id, frame);
         let Some((key, greeting)) = opened else { return false };
 
-        let summary = self.summary(parts, &greeting.id);
+        let summary = self.summary(parts, &greeting);
         let is_other_set = greeting.set.is_some() && greeting.set != summary.set.as_ref().map(VoterSet::id);
         // A sender with a different set is greeted in return, unless only this node has a majority.
         // That sender can compare the two clusters by this node's reply.
@@ -337,19 +338,23 @@ impl Discovery {
         true
     }
 
-    /// Returns this node's side of the comparison, for the reply to a greeting from `sender_id`.
-    fn summary(&self, parts: &ClusterParts<'_>, sender_id: &str) -> MemberSummary {
+    /// Returns this node's side of the comparison, for the reply to a greeting.
+    fn summary(&self, parts: &ClusterParts<'_>, greeting: &Greeting) -> MemberSummary {
         let ClusterParts { base, replica, voters } = parts;
-        // A reported majority invites the sender to rejoin through this node. A node that is
-        // leaving, or that lacks the catalog itself, cannot let anybody in, so it reports none.
-        let can_admit = base.members.leaving.is_none() && !replica.has_yielded();
+        // A reported majority invites the sender to rejoin through this node. A node that lacks the
+        // catalog itself cannot let anybody in, so it reports none. A node that is leaving invites
+        // only a former member, which may have to take over its vote.
+        let is_former_member =
+            greeting.set.zip(voters.set()).is_some_and(|(theirs, own)| theirs.founding == own.founding.id);
+        let invites = base.members.leaving.is_none() || (is_former_member && join::may_need_successor(base));
+        let can_admit = invites && !replica.has_yielded();
         let servers = &replica.adoption.wanted.servers;
 
         MemberSummary {
             disk: voters.disk(),
             set: voters.set().cloned(),
             has_majority: can_admit && voters.sees_majority(base),
-            knows_sender: servers.with_id(sender_id).is_some_and(|server| !servers[server].retired),
+            knows_sender: servers.with_id(&greeting.id).is_some_and(|server| !servers[server].retired),
             catalog_count: replica.catalog_count(),
             agrees_to_recover: self.gate.outage.as_ref().is_some_and(|outage| outage.cause().is_some()),
         }

@@ -188,14 +188,19 @@ impl ReplicaManager {
 
 /// Returns whether this node, if it is stopping, should still admit a joining server, although a
 /// stopping node normally refuses edits of the catalog. That is so if all other members that are up
-/// are stopping too, because then only a joining server could take over their votes. It applies
-/// only to clusters that remove absent members (`forget_after`), and only until this node sends its
-/// leave message.
+/// are stopping too, because then only a joining server could take over their votes.
 pub(super) fn needs_successor(base: &LowerLayers) -> bool {
     let LowerLayers { cx, members, gossip, .. } = base;
-    let has_said_goodbye = members.leaving.as_ref().is_some_and(|leaving| leaving.unacknowledged.is_some());
     let all_stop = members.up_others(cx).into_iter().all(|server| gossip.is_departing(cx, members, server));
-    cx.config.forget_after.is_some() && members.has_quorum && all_stop && !has_said_goodbye
+    all_stop && may_need_successor(base)
+}
+
+/// Like [`needs_successor`], before this node has heard who else stops. That applies only to
+/// clusters that remove absent members (`forget_after`), and only until it sends its leave message.
+pub(crate) fn may_need_successor(base: &LowerLayers) -> bool {
+    let LowerLayers { cx, members, .. } = base;
+    let has_said_goodbye = members.leaving.as_ref().is_some_and(|leaving| leaving.unacknowledged.is_some());
+    cx.config.forget_after.is_some() && members.has_quorum && !has_said_goodbye
 }
 
 /// Returns the address in the entry of a server.

@@ -10,7 +10,8 @@ use super::{cluster, event};
 static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 const MEMBERS: usize = 6;
-const SHARDS: [u32; 2] = [256, 2_048];
+/// With fewer shards, the assertions of a debug build make passes of their own.
+const SHARDS: [u32; 2] = [640, 2_560];
 
 /// The most that something may cost a member for each further shard. Lower a limit when a change
 /// allows it.
@@ -20,15 +21,15 @@ struct Limit {
     visits: f64,
 }
 
-/// In a change of the members, a sixth of the shards moves.
+/// In a change of the members, a sixth of the shards moves, and placement passes over all of them.
 const LIMITS: [(&str, Limit); 7] = [
     ("tag", Limit { bytes: 20.0, visits: 0.1 }),
-    ("scrape", Limit { bytes: 20.0, visits: 0.1 }),
-    ("spread add", Limit { bytes: 20.0, visits: 0.1 }),
-    ("join", Limit { bytes: 6_300.0, visits: 0.1 }),
-    ("leave", Limit { bytes: 2_300.0, visits: 0.1 }),
-    ("return", Limit { bytes: 5_000.0, visits: 0.1 }),
-    ("kill", Limit { bytes: 2_300.0, visits: 0.1 }),
+    ("scrape", Limit { bytes: 20.0, visits: 0.5 }),
+    ("spread add", Limit { bytes: 20.0, visits: 0.2 }),
+    ("join", Limit { bytes: 2_500.0, visits: 30.0 }),
+    ("leave", Limit { bytes: 1_100.0, visits: 26.0 }),
+    ("return", Limit { bytes: 3_300.0, visits: 150.0 }),
+    ("kill", Limit { bytes: 1_100.0, visits: 80.0 }),
 ];
 
 /// For a second at rest. A copy of the owners would take 8 bytes.

@@ -34,7 +34,6 @@ use rand::{RngExt, SeedableRng};
 
 use self::gate::Gate;
 use self::outage::Reply;
-use crate::node::replica::join;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
@@ -44,6 +43,7 @@ use crate::io::Command;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
+use crate::node::replica::join;
 use crate::node::voters::VoterAgreement;
 use crate::rules::voters::split_brain::{Encounter, Side};
 use crate::wire::greeting::{Greeting, GreetingReply, MemberSummary};

@@ -162,8 +162,8 @@ impl Items {
             return;
         }
 
-        let has_many_items = base.cx.item_index.len() > limits::MAX_SMALL_CONFIG_ITEMS;
-        if has_many_items && !self.table.hooks.is_empty() {
+        let is_large_config = base.cx.item_index.len() > limits::MAX_SMALL_CONFIG_ITEMS;
+        if is_large_config && !self.table.hooks.is_empty() {
             // The factor is 1, unless this node is overloaded.
             let delay = RELEASE_BATCH_DELAY * base.members.overload_factor(&base.cx);
             base.cx.timers.set_earlier(NodeTimer::Lease, base.cx.now + delay);

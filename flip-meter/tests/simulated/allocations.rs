@@ -1,6 +1,6 @@
-//! What each kind of event allocates, and how many items it visits, at two numbers of shards. The
-//! difference is the part of the cost that follows the size of the cluster instead of the change.
-//! The counts repeat by seed.
+//! Counts the allocations and the visited items of each kind of event, at two numbers of shards.
+//! The difference is the part of the cost that follows the size of the cluster instead of the
+//! change. The counts repeat by seed.
 
 use flip_meter::{Cost, CountingAllocator};
 

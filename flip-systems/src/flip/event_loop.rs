@@ -48,8 +48,8 @@ use crate::net::witness::Witness;
 use crate::run::commands::CommandRegistry;
 use crate::system::SystemReport;
 
-/// With more items than this, a status is built and a config is freed on another thread. With fewer,
-/// the detour would cost more than the work.
+/// With more items than this, a status is built and a config is freed on another thread. With
+/// fewer, the detour would cost more than the work.
 pub(super) const MAX_ITEMS_ON_LOOP: usize = 1024;
 
 /// The event that ended a wait.
@@ -474,7 +474,7 @@ impl EventLoop {
         self.notifier.config_changed();
         self.cached_status = None;
         let previous = std::mem::replace(&mut self.config, config);
-        if previous.systems.iter().map(|system| system.items.len()).sum::<usize>() > MAX_ITEMS_ON_LOOP {
+        if previous.item_count() > MAX_ITEMS_ON_LOOP {
             tokio::task::spawn_blocking(move || drop(previous));
         }
         self.sync_members(node);

@@ -87,7 +87,7 @@ impl Observer<'_> {
             return BTreeMap::new();
         }
 
-        // What is true of an examined item is true of its whole class.
+        // All items of a class have the reasons of the examined one.
         let reasons: Vec<_> =
             unprotected.iter().map(|it| self.exposure_reasons(*it, &pending_voters)).collect();
         let mut groups: BTreeMap<&ExposureReasons, Vec<_>> = BTreeMap::new();

@@ -335,8 +335,8 @@ impl ServedSystem {
         next
     }
 
-    /// Returns for each item its position in `spec`; none if it is gone, or if its hooks would see a
-    /// difference. The first `unchanged` items are known to stay.
+    /// Returns for each item its position in `spec`; none if it is gone, or if its hooks would see
+    /// a difference. The first `unchanged` items are known to stay.
     fn new_positions(&self, spec: &Spec, unchanged: usize) -> Vec<Option<usize>> {
         let positions: BTreeMap<ItemId, usize> = spec
             .items

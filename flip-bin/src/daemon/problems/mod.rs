@@ -41,7 +41,7 @@ pub async fn watch(node: Handle, pools: PoolProblems) {
     loop {
         let began = clock::now();
         let config = node.config();
-        let Some(status) = node.status().await else { return };
+        let Some(status) = node.abridged_status().await else { return };
         let took = clock::now().since(began);
 
         let problems = collect_problems(&status, &config, &pools).await;

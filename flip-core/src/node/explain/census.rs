@@ -1,10 +1,10 @@
 //! Sorts the items into classes, so that an answer about thousands of them need not examine each.
 //!
-//! An item is *regular* if it has no settings that concern placement, it is active on its assigned
-//! server and known nowhere else, and nothing is wrong with it. The regular items of one system,
-//! holder and policy form a *class*. All that the status says of one of them is true of the others,
-//! except for names and times. So only the first of each class is *examined*, with all irregular
-//! items.
+//! An item is *regular* if it has no settings that concern placement, nothing is wrong with it, and
+//! at most one server reports it. The regular items that agree in their system, policy, assigned
+//! server, reporting server and state form a *class*. All that the status says of one of them is
+//! true of the others, except for names and times. So only the first of each class is *examined*,
+//! with all irregular items.
 
 use std::collections::BTreeMap;
 
@@ -33,9 +33,9 @@ pub(super) struct Class {
 enum Row {
     /// No server has been found to report the item so far.
     Unreported,
-    /// This server alone has it, and since then.
-    Active {
-        holder: u32,
+    /// One server reports it, and since then.
+    Reported {
+        report: Report,
         since: Time,
     },
     Regular {
@@ -45,12 +45,27 @@ enum Row {
     Irregular,
 }
 
+/// The state of an item on a server.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Report {
+    server: u32,
+    state: ItemState,
+}
+
+/// What the items of a class have in common, besides their system.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ClassKey {
+    report: Option<Report>,
+    assigned: Option<usize>,
+    policy: IsolationPolicy,
+}
+
 impl Census {
     pub(super) fn examined(&self) -> &[ItemRef] {
         &self.examined
     }
 
-    /// Returns the class of an item, and since when the item is active; none if it is irregular.
+    /// Returns the class of an item, and since when it has had its state; none if it is irregular.
     pub(super) fn class_of(&self, at: ItemRef) -> Option<(&Class, Time)> {
         let Row::Regular { class, since } = self.rows[at.system][at.item] else { return None };
         Some((&self.classes[class as usize], since))
@@ -77,21 +92,22 @@ impl Observer<'_> {
 
         let (mut classes, mut examined) = (Vec::<Class>::new(), Vec::new());
         for (system, (spec, rows)) in config.systems.iter().zip(&mut rows).enumerate() {
-            let placement = self.items.table.placement(system);
-            let mut numbers: BTreeMap<(usize, IsolationPolicy), usize> = BTreeMap::new();
+            let mut numbers: BTreeMap<ClassKey, usize> = BTreeMap::new();
             for (item, (definition, row)) in spec.items.iter().zip(rows).enumerate() {
                 let at = ItemRef { system, item };
-                let (holder, since) = match *row {
-                    Row::Active { holder, since } if placement.holders(item) == [holder as usize] => {
-                        (holder as usize, since)
-                    }
+                let assigned = self.items.assigned_holders(self.base, at);
+                let (report, since) = match *row {
+                    Row::Unreported if assigned.len() <= 1 => (None, Time::ZERO),
+                    Row::Reported { report, since } if assigned.len() <= 1 => (Some(report), since),
                     _ => {
                         examined.push(at);
                         continue;
                     }
                 };
 
-                let class = *numbers.entry((holder, definition.policy.isolated)).or_insert_with(|| {
+                let policy = definition.policy.isolated;
+                let key = ClassKey { report, assigned: assigned.first().copied(), policy };
+                let class = *numbers.entry(key).or_insert_with(|| {
                     examined.push(at);
                     classes.push(Class { first: at, len: 0 });
                     classes.len() - 1
@@ -106,29 +122,20 @@ impl Observer<'_> {
     /// Returns a row for each item, by what this server has, and what the others report.
     fn reported_rows(&self) -> Vec<Vec<Row>> {
         let LowerLayers { cx, members, gossip, .. } = self.base;
-        // Any of these may concern any item, in ways that only its own status shows.
-        let has_no_classes = !members.has_quorum
-            || self.items.is_any_unfit(self.base)
-            || self.items.health.has_checks
-            || self.items.host_item_owners(self.base).items().next().is_some();
-        let first_row = if has_no_classes { Row::Irregular } else { Row::Unreported };
         let mut rows: Vec<_> =
-            cx.config.systems.iter().map(|spec| vec![first_row; spec.items.len()]).collect();
-        if has_no_classes {
-            return rows;
-        }
-
-        let mut report = |at: ItemRef, holder: usize, since: Time, is_well: bool| {
+            cx.config.systems.iter().map(|spec| vec![Row::Unreported; spec.items.len()]).collect();
+        let mut report = |at: ItemRef, server: usize, (state, since): (ItemState, Time), is_well: bool| {
             let row = &mut rows[at.system][at.item];
+            let report = Report { server: server as u32, state };
             let is_alone = is_well && matches!(row, Row::Unreported);
-            *row = if is_alone { Row::Active { holder: holder as u32, since } } else { Row::Irregular };
+            *row = if is_alone { Row::Reported { report, since } } else { Row::Irregular };
         };
 
         for server in cx.others().filter(|server| members.view.is_live(*server)) {
             let held = gossip.current_facts(members, server).into_iter().flat_map(|facts| &facts.held);
-            for (id, (state, since)) in held {
+            for (id, state) in held {
                 let Some(at) = cx.find_item(*id) else { continue };
-                report(at, server, *since, *state == ItemState::Active);
+                report(at, server, *state, true);
             }
         }
 
@@ -136,13 +143,13 @@ impl Observer<'_> {
             let item = self.items.table.item(at);
             let has_remark = item.hooks.error.is_some() || self.items.monitor_fault(self.base, at).is_some();
             if has_remark || item.state != ItemState::Standby {
-                report(at, cx.config.me, item.since, !has_remark && item.state == ItemState::Active);
+                report(at, cx.config.me, (item.state, item.since), !has_remark);
             }
         }
         rows
     }
 
-    /// Returns the items that differ from others of their holder by their settings, or by something
+    /// Returns the items that differ from the others by their settings, or by something
     /// that is known of them.
     fn items_with_remarks(&self) -> impl Iterator<Item = ItemRef> {
         let LowerLayers { cx, gossip, leases, .. } = self.base;
@@ -154,8 +161,11 @@ impl Observer<'_> {
         let with_problem = problems
             .filter_map(|subject| subject.split_once('/').map(|(system, item)| ItemId::of(system, item)));
         let in_use = leases.commands.keys().chain(gossip.draining_connections.keys()).copied();
-        let ids = with_problem.chain(gossip.unclean_items()).chain(in_use);
+        let external = Vec::from_iter(self.items.host_item_owners(self.base).items());
+        let ids = with_problem.chain(gossip.unclean_items()).chain(in_use).chain(external);
 
-        by_settings.chain(self.items.links.noted_items()).chain(ids.filter_map(|id| cx.find_item(id)))
+        let by_health = cx.config.checked_items().chain(self.items.items_with_faults(self.base));
+        let noted = self.items.links.noted_items().chain(ids.filter_map(|id| cx.find_item(id)));
+        by_settings.chain(by_health).chain(noted)
     }
 }

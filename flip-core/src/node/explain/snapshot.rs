@@ -32,15 +32,25 @@ impl Observer<'_> {
     pub(crate) fn snapshot(&self, now: Time) -> StatusSnapshot {
         let cx = &self.base.cx;
         let census = self.census();
-        let mut abridged = self.abridged_status(&census, now);
-        for hint in self.hints(now) {
-            abridged.add_hint(&hint);
-        }
+        let abridged = self.abridged_status_with_hints(&census, now);
 
         let regular = cx.item_refs().filter(|at| census.class_of(*at).is_some());
         let details =
             regular.map(|at| LocalDetails { lease_ms: self.lease_ms(at, now), link: self.link_status(at) });
         StatusSnapshot { details: details.collect(), abridged, census, config: Arc::clone(&cx.config), now }
+    }
+
+    /// Returns what [`StatusSnapshot::abridged`] would.
+    pub(crate) fn status_of_classes(&self, now: Time) -> Status {
+        self.abridged_status_with_hints(&self.census(), now)
+    }
+
+    fn abridged_status_with_hints(&self, census: &Census, now: Time) -> Status {
+        let mut status = self.abridged_status(census, now);
+        for hint in self.hints(now) {
+            status.add_hint(&hint);
+        }
+        status
     }
 
     /// Checks that a snapshot says the same of each item as an examination of the item does.

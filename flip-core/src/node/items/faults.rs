@@ -102,6 +102,18 @@ impl Items {
         marked.or(is_given_up.then_some(FaultKind::Hooks))
     }
 
+    /// Returns the items against which something is known on any server, except for this server's
+    /// health checks and `observe`. An item may come more than once.
+    pub(crate) fn items_with_faults(&self, base: &LowerLayers) -> impl Iterator<Item = ItemRef> {
+        let cx = &base.cx;
+        let published = cx.others().flat_map(|server| base.gossip.facts.of(server).unfit.keys());
+        // The marker of a marker is its item.
+        let marked = |id: ItemId| FaultKind::WITH_MARKER.iter().find_map(|it| cx.find_item(it.marker(id)));
+        let elsewhere = published.filter_map(move |id| cx.find_item(*id).or_else(|| marked(*id)));
+
+        self.links.affected_items(&cx.config).chain(self.preflights.items().copied()).chain(elsewhere)
+    }
+
     fn own_fault(&self, base: &LowerLayers, at: ItemRef) -> Option<FaultKind> {
         let preflight = (self.preflights.fitness(at) != Fitness::Fit).then_some(FaultKind::Preflight);
         let observe = self.monitor_fault(base, at);

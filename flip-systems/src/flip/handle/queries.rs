@@ -42,6 +42,16 @@ impl Handle {
         }
     }
 
+    /// Like `status`, but of items that are alike and have no problem, it has only the first. It has
+    /// no summary.
+    #[doc(hidden)]
+    pub async fn abridged_status(&self) -> Option<Arc<Status>> {
+        self.request(|event_loop, driver| {
+            event_loop.complete_status(driver.node.abridged_status(clock::now()))
+        })
+        .await
+    }
+
     /// Like `status`, but it may be a cached one.
     pub(in crate::flip) async fn status_for_script(&self) -> Option<Arc<Status>> {
         self.request(|event_loop, driver| event_loop.status_for_script(&driver.node)).await

@@ -4,7 +4,8 @@
 //!
 //! This node *claims* an item from the voters, *renews* their grants, and sends a *release* when
 //! the item is down. A lease is *settled* if it is valid and its item is active. Settled leases are
-//! *attached* to one shared deadline, so only the *detached* ones are checked one by one.
+//! *attached* to one shared deadline, so only the *detached* ones are checked one by one. So are the
+//! leases of items that only wait for other hooks to end.
 //!
 //! An address can also have a *lifetime* in the kernel, which this node keeps refreshing, so that
 //! the kernel removes the address if this daemon dies.
@@ -128,7 +129,9 @@ impl Items {
             has_lease || base.leases.awaits_first_lease(&base.cx, &base.members, &base.gossip, at, now);
         let state = self.local_state(at);
         let is_settled = has_lease && state == ItemState::Active;
-        if is_settled {
+        // After a start, that may be all items of this server.
+        let is_queued = has_lease && state == ItemState::Standby && self.table.queue.waits_to_start(at);
+        if is_settled || is_queued {
             base.leases.try_attach(&base.cx, position);
         }
 
@@ -136,7 +139,7 @@ impl Items {
         match state {
             // The item can be taken now, so its state machine has to run again. The last run may
             // have found too little of the lease left, after a wait for other hooks.
-            ItemState::Standby if may_hold => self.table.schedule(at),
+            ItemState::Standby if may_hold && !is_queued => self.table.schedule(at),
             ItemState::Active | ItemState::Acquiring if may_hold => {
                 let deadline = base.leases.lease_deadline(&base.cx, at);
                 // The margin leaves time to bring the item down before the deadline.

@@ -357,6 +357,11 @@ impl StepQueue {
         queue.running > 0 || !queue.waiting.is_empty()
     }
 
+    /// Returns whether an item in standby waits for a hook of its system to end.
+    pub(crate) fn waits_to_start(&self, at: ItemRef) -> bool {
+        self.systems[at.system].waiting.contains(&(HookPriority::of(ItemState::Standby), at))
+    }
+
     /// Returns the number of running hooks of an item's system, if the item waits for one of them
     /// to end.
     pub(crate) fn blocking_hooks(&self, at: ItemRef) -> Option<usize> {

@@ -89,6 +89,10 @@ impl Items {
             self.table.queue.wait_for_slot(at, priority);
             return None;
         }
+        // The wait is over. If the item does not start now, each check of its lease gives it a step.
+        if self.table.item(at).state == ItemState::Standby {
+            base.leases.detach(base.cx.item_index.at(at));
+        }
 
         // Health checks can keep an item from this server. If no other server can hold the item,
         // these calls relax some of those conditions. They come first, because the demand depends

@@ -4,7 +4,7 @@
 //! belongs elsewhere. Such an item waits for nothing. So it needs no step after a new placement
 //! that leaves it where it is, or when a peer changes its config. All other items are *unsettled*.
 //!
-//! That does not hold for a *monitored* system, whose items depend on checks, links or scripts too.
+//! That does not hold for a *monitored* system, whose items depend on checks or links too.
 
 use std::collections::BTreeSet;
 
@@ -65,8 +65,7 @@ impl Items {
         let has_own_placement =
             !base.members.has_quorum && spec.items.has_any(ItemProperty::TakenWithoutQuorum);
 
-        spec.has_script()
-            || self.health.has_checks
+        self.health.has_checks
             || self.external_copies.any_known
             || self.links.has_fault_in(system)
             || has_own_placement
@@ -79,8 +78,10 @@ impl Items {
         let has_local_state = !self.table.slot(at).has_default_state()
             || self.table.unsettled.contains(&at)
             || base.leases.has_claim_to_end(base.cx.item_index.at(at));
+        // The step of a script's item notes which other servers ask for it (`track_contest`).
+        let is_watched = base.cx.config.systems[at.system].has_script() || self.is_monitored(base, at.system);
 
-        !self.is_monitored(base, at.system) && !may_come_here && !has_local_state
+        !is_watched && !may_come_here && !has_local_state
     }
 
     /// Schedules a step of the items that a new config adds or changes.

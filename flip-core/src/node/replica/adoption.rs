@@ -138,8 +138,9 @@ impl ReplicaManager {
         items.on_config_skew_changed(base);
         items.on_items_changed(base, index_map);
         // A config from the catalog keeps its list of servers only if nothing but items has
-        // changed.
-        if !old.servers.is_shared_with(&base.cx.config.servers) {
+        // changed. A freeze is stored like a home, and `observe` has to resume after it.
+        let config = &base.cx.config;
+        if !old.servers.is_shared_with(&config.servers) || old.checks_pause != config.checks_pause {
             items.table.schedule_all();
         }
     }

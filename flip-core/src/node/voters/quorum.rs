@@ -15,6 +15,7 @@ use super::VoterAgreement;
 use crate::base::quorum::majority;
 use crate::base::time::Time;
 use crate::base::voter_set::{DiskId, Voter, VoterSet, is_majority, is_quorum};
+use crate::config::Model;
 use crate::node::items::base::LowerLayers;
 use crate::wire::voters::VoterStatus;
 
@@ -128,7 +129,7 @@ impl VoterAgreement {
 
     /// Returns the disk that one of the `voters` is presumed to have, if it is up and answers.
     fn presumed_disk(&self, base: &LowerLayers, voters: &[Voter], name: &str) -> Option<DiskId> {
-        let server = base.cx.config.servers.with_id(name)?;
+        let server = position_of_voter(&base.cx.config, name)?;
         if !base.members.is_up_and_responsive(server) {
             return None;
         }
@@ -149,10 +150,17 @@ impl VoterAgreement {
 
     /// Returns the last status of another server that is up and answers.
     pub(super) fn live_status(&self, base: &LowerLayers, name: &str) -> Option<VoterStatus> {
-        let server = base.cx.config.servers.with_id(name)?;
+        let server = position_of_voter(&base.cx.config, name)?;
         if !base.members.is_up_and_responsive(server) {
             return None;
         }
         self.peers.get(name)?.status
     }
+}
+
+/// Returns the position of a server that is probably a voter. The library asks for each voter in
+/// each turn, and a search among all members would be a tenth of its work.
+fn position_of_voter(config: &Model, name: &str) -> Option<usize> {
+    let voter = config.voters.iter().copied().find(|voter| config.servers[*voter].id == name);
+    voter.or_else(|| config.servers.with_id(name))
 }

@@ -23,7 +23,7 @@ use crate::base::id::{ItemId, ItemRef};
 use crate::catalog::FileLayer;
 use crate::catalog::LocalSettings;
 use crate::catalog::MergeScope;
-use crate::config::{Model, System};
+use crate::config::{Model, ModelSystem};
 use crate::io::{
     AddressResponder, CheckCall, CheckFault, Command, DrainingConnections, HookCall, Neighbour, PostCall,
     RefreshCall, StreamFault,
@@ -163,7 +163,7 @@ pub trait ScriptRules: fmt::Debug + RefUnwindSafe + Send + Sync {
     ///
     /// # Errors
     /// The first objection.
-    fn validate(&self, system: &System) -> Result<(), String>;
+    fn validate(&self, system: &ModelSystem) -> Result<(), String>;
 
     /// Returns whether a script of this name reads the object `config.NAME`.
     fn has_settings_section(&self, script: &str) -> bool;

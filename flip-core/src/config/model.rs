@@ -46,6 +46,11 @@ pub trait ItemStore: Clone {
     fn views(&self) -> impl Iterator<Item = ItemView<'_>> {
         (0..self.count()).filter_map(|at| self.view(at))
     }
+
+    /// Like [`Self::views`], but it may leave out the items that lack a property.
+    fn views_with(&self, _: ItemProperty) -> impl Iterator<Item = ItemView<'_>> {
+        self.views()
+    }
 }
 
 /// The fields that functions for both forms read of an item.
@@ -93,6 +98,10 @@ impl ItemStore for ItemList {
             IsolationPolicy::Keep => leased + taken < self.len(),
         }
     }
+
+    fn views_with(&self, property: ItemProperty) -> impl Iterator<Item = ItemView<'_>> {
+        self.with(property).filter_map(|(at, _)| self.view(at))
+    }
 }
 
 impl From<&Config> for Model {
@@ -120,6 +129,27 @@ impl Model {
     #[must_use]
     pub fn to_config(&self) -> Config {
         self.holding(self.systems.iter().map(ModelSystem::to_system).collect())
+    }
+
+    /// Like [`Self::to_config`], but takes the unchanged items out of `spare`, which is the released
+    /// form of the model `before`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_config_reusing(&self, before: &Self, mut spare: Config) -> Config {
+        let convert = |system: &ModelSystem| {
+            let Some(known) = before.systems.iter().position(|it| it.name == system.name) else {
+                return system.to_system();
+            };
+
+            let changes = before.systems[known].items.changes_to(&system.items);
+            let mut items = std::mem::take(&mut spare.systems[known].items);
+            changes.apply_to(&mut items, |added| system.items[added].to_item());
+            for &(_, modified) in changes.modified() {
+                items[modified] = system.items[modified].to_item();
+            }
+            system.holding(items)
+        };
+        self.holding(self.systems.iter().map(convert).collect())
     }
 }
 

@@ -12,6 +12,7 @@
 //! that survive a change of the config, which `locate` and `position_of` translate.
 
 mod bus;
+mod config_copies;
 mod events;
 mod hooks;
 mod requests;
@@ -23,7 +24,7 @@ use std::time::Duration;
 
 use flip_core::config::Config;
 use flip_core::id::{ItemId, ItemRef};
-use flip_core::internal::{Effect, HostProblem, HostState, NodeInput, StateWrite};
+use flip_core::internal::{Effect, HostProblem, HostState, Model, NodeInput, StateWrite};
 use flip_core::record::MoveCauses;
 use flip_core::status::Status;
 use flip_core::{CheckFault, Neighbour, Node, Time};
@@ -33,6 +34,7 @@ use flip_runtime::internal::{EffectHandler, RestoredNode};
 use tokio::sync::{mpsc, oneshot};
 
 use self::bus::BusOutput;
+use self::config_copies::ConfigCopies;
 use self::hooks::HookCompletion;
 use super::handle::{LifecycleRequest, LoopInbox, LoopRequest};
 use super::metrics::Metrics;
@@ -48,8 +50,8 @@ use crate::net::witness::Witness;
 use crate::run::commands::CommandRegistry;
 use crate::system::SystemReport;
 
-/// With more items than this, a status is built and a config is freed on another thread. With
-/// fewer, the detour would cost more than the work.
+/// With more items than this, a status is built on another thread, and copies of the config are
+/// reused. With fewer, the detour would cost more than the work.
 pub(super) const MAX_ITEMS_ON_LOOP: usize = 1024;
 
 /// The event that ended a wait.
@@ -114,6 +116,7 @@ pub(super) struct EventLoopSetup {
 /// Everything that serves a running node. The node itself belongs to the `Driver`.
 pub(super) struct EventLoop {
     config: Arc<Config>,
+    config_copies: ConfigCopies,
     /// The handlers for systems that are opened later.
     registry: Registry,
     systems: Systems,
@@ -158,6 +161,7 @@ impl EventLoop {
         Self {
             metrics: Metrics::new(&config, clock::now()),
             config,
+            config_copies: ConfigCopies::default(),
             registry,
             systems,
             witness,
@@ -330,7 +334,7 @@ impl EffectHandler for EventLoop {
             Effect::Post(call) => self.start_post_hook(call),
             Effect::Cancel { hook } => self.cancel_hook(hook),
             Effect::Event(event) => self.emit_event(node, event),
-            Effect::Config(config) => self.apply_config(node, Arc::new(config.to_config())),
+            Effect::Config(config) => self.apply_config(node, config),
             Effect::Check(call) => {
                 let run = self.checks.probe(call);
                 self.spawn_query(async move { Wakeup::CheckDone { id: call.id, result: run.await } });
@@ -349,8 +353,7 @@ impl EffectHandler for EventLoop {
                 self.spawn_query(async move { Wakeup::Observed { id, present: query.await } });
             }
             Effect::InspectHost { id, config, items } => {
-                let inspected =
-                    tokio::task::spawn_blocking(move || inspection::inspect(&config.to_config(), &items));
+                let inspected = tokio::task::spawn_blocking(move || inspection::inspect(&config, &items));
                 // After a panic, nothing is known against the items.
                 self.spawn_query(async move {
                     Wakeup::HostInspected { id, problems: inspected.await.unwrap_or_default() }
@@ -452,7 +455,8 @@ impl EventLoop {
     }
 
     /// Switches everything that uses positions to another config, before the next output.
-    fn apply_config(&mut self, node: &Node, config: Arc<Config>) {
+    fn apply_config(&mut self, node: &Node, model: Arc<Model>) {
+        let config = self.config_copies.next(model);
         for (system, error) in self.systems.adopt(&self.registry, &config) {
             tracing::error!(system, %error, "cannot initialize the newly added items of this system");
         }
@@ -473,10 +477,7 @@ impl EventLoop {
         self.commands.configure(&config);
         self.notifier.config_changed();
         self.cached_status = None;
-        let previous = std::mem::replace(&mut self.config, config);
-        if previous.item_count() > MAX_ITEMS_ON_LOOP {
-            tokio::task::spawn_blocking(move || drop(previous));
-        }
+        self.config = config;
         self.sync_members(node);
     }
 

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
 
-use flip_core::config::{CheckKind, Config};
+use flip_core::config::CheckKind;
 use flip_core::id::ItemRef;
-use flip_core::internal::{HostProblem, without_arguments};
+use flip_core::internal::{HostProblem, Model, without_arguments};
 
 #[cfg(feature = "ip")]
 use crate::ip::HostNetwork;
@@ -17,7 +17,7 @@ use crate::linux::privileges::why_unreadable;
 use crate::process::spawn_error::check_executable;
 
 /// Returns the first problem of each item that has one.
-pub(super) fn inspect(config: &Config, items: &[ItemRef]) -> Vec<HostProblem> {
+pub(super) fn inspect(config: &Model, items: &[ItemRef]) -> Vec<HostProblem> {
     // Without the kernel's lists, nothing is known against an address.
     #[cfg(feature = "ip")]
     let mut network = {
@@ -55,7 +55,7 @@ struct HostFiles<'c> {
 
 impl<'c> HostFiles<'c> {
     /// Checks what an item's hooks and health checks need.
-    fn check_item(&mut self, config: &'c Config, at: ItemRef) -> Result<(), String> {
+    fn check_item(&mut self, config: &'c Model, at: ItemRef) -> Result<(), String> {
         let system = &config.systems[at.system];
         if let Some(programs) = &system.hooks.programs {
             self.check_program(&programs.alive.path)?;

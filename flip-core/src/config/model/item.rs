@@ -56,12 +56,14 @@ pub enum ItemProperty {
     Addressed,
     /// The catalog names its home.
     Homed,
+    /// It has a `notify` program.
+    Notifying,
     /// It has left the config, and is kept until it is released.
     Retired,
 }
 
 impl ItemProperty {
-    pub(super) const ALL: [Self; 8] = [
+    pub(super) const ALL: [Self; 9] = [
         Self::Leased,
         Self::TakenWithoutQuorum,
         Self::Checked,
@@ -69,6 +71,7 @@ impl ItemProperty {
         Self::Constrained,
         Self::Addressed,
         Self::Homed,
+        Self::Notifying,
         Self::Retired,
     ];
 }
@@ -127,6 +130,7 @@ impl ModelItem {
             ItemProperty::Constrained => self.prefer.is_some() || self.placing.is_some(),
             ItemProperty::Addressed => self.ip.is_some() || !self.first.is_empty(),
             ItemProperty::Homed => self.home.is_some(),
+            ItemProperty::Notifying => self.notify.is_some(),
             ItemProperty::Retired => self.retired,
         }
     }

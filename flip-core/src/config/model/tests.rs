@@ -121,3 +121,21 @@ fn a_config_comes_back_from_its_model_unchanged() {
 
     assert_eq!(format!("{:?}", Model::from(&config).to_config()), format!("{config:?}"));
 }
+
+#[test]
+fn a_config_that_reuses_the_items_of_an_earlier_one_equals_a_new_copy() {
+    let mut rng = StdRng::seed_from_u64(1);
+    let mut model = Model::from(testing::config("abc", "b"));
+    let (mut plain, mut next_number) = (Vec::from_iter(model.systems[0].items.iter().cloned()), 0);
+    let mut config = model.to_config();
+
+    for _ in 0..100 {
+        let before = model.clone();
+        for _ in 0..3 {
+            change(&mut rng, &mut model.systems[0].items, &mut plain, &mut next_number);
+        }
+
+        config = model.to_config_reusing(&before, config);
+        assert_eq!(format!("{config:?}"), format!("{:?}", model.to_config()));
+    }
+}

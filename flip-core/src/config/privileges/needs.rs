@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 
 use super::Capability;
 use crate::base::secret::without_arguments;
-use crate::config::ItemStore;
 use crate::config::programs::is_program;
 use crate::config::{Check, CheckKind, Config, HANDLERS, HookSettings, IP_UP, RUN_UP, System};
+use crate::config::{ItemProperty, ItemStore};
 
 /// Ports below this need a privilege, unless `net.ipv4.ip_unprivileged_port_start` says otherwise.
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
@@ -110,7 +110,7 @@ impl<L: ItemStore> Config<L> {
     /// Returns the reason why a `notify` program runs on this server, if one does.
     fn reason_for_notify(&self, server: usize) -> Option<String> {
         self.systems_of(server).find_map(|system| {
-            let program = system.items.views().find_map(|item| item.notify)?;
+            let program = system.items.views_with(ItemProperty::Notifying).find_map(|item| item.notify)?;
             Some(format!("system {} notifies {program}", system.name))
         })
     }
@@ -122,7 +122,7 @@ impl<L: ItemStore> Config<L> {
 
     fn checks_of(&self, server: usize) -> impl Iterator<Item = (&System<L>, &Check)> {
         self.systems_of(server).flat_map(|system| {
-            let own = system.items.views().flat_map(|item| item.checks);
+            let own = system.items.views_with(ItemProperty::Checked).flat_map(|item| item.checks);
             system.checks.iter().chain(own).map(move |check| (system, check))
         })
     }

@@ -28,6 +28,9 @@ use crate::node::replica::{Replica, ReplicaManager, WriteBatch, agreement};
 /// same config.
 const MAX_SERVER_ADOPTION_DELAY: Duration = Duration::from_secs(2);
 
+/// A file up to this length takes a few milliseconds to parse.
+const MAX_LAZILY_PARSED_BYTES: usize = 64 * 1024;
+
 /// How urgently the stored catalog must be applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ApplyUrgency {
@@ -61,7 +64,10 @@ impl ConfigApplier {
     /// the invalid edits.
     pub(super) fn new(catalog: &Catalog, local: &LocalSettings) -> Self {
         if catalog.is_empty() {
-            return Self::default();
+            // The first edit would parse the whole file, and hold up the renewals meanwhile.
+            let is_slow_to_parse = catalog.file().text.len() > MAX_LAZILY_PARSED_BYTES;
+            let composed = is_slow_to_parse.then(|| ComposedModel::new(catalog, local).ok()).flatten();
+            return Self { composed, ..Self::default() };
         }
         match ComposedModel::new(catalog, local) {
             Ok(composed) => Self { composed: Some(composed), ..Self::default() },

@@ -40,10 +40,8 @@ pub(super) fn new_objection(
         return None;
     }
 
-    let why = scripts.validate(&system.to_system()).err()?;
-    before
-        .is_none_or(|before| scripts.validate(&before.to_system()).err().as_ref() != Some(&why))
-        .then_some(why)
+    let why = scripts.validate(system).err()?;
+    before.is_none_or(|before| scripts.validate(before).err().as_ref() != Some(&why)).then_some(why)
 }
 
 /// Refuses a reload that would lose a script that running systems use: their hooks could not run.

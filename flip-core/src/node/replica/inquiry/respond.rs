@@ -95,12 +95,12 @@ impl ReplicaManager {
         proposed: ProposedConfig<'_>,
     ) {
         let ProposedConfig { config, items: asked, scripts } = proposed;
-        let asked: BTreeSet<_> = asked.iter().copied().map(ItemId).collect();
         let (mut answer, mut inspected) = (Answer::default(), Vec::new());
 
         for (system, spec) in config.systems.iter().enumerate() {
-            let mut own = (0..spec.items.len()).map(|item| ItemRef { system, item }).collect::<Vec<_>>();
-            own.retain(|at| asked.contains(&config.item_at(*at).id) && config.may_hold(config.me, *at));
+            let positions = asked.iter().filter_map(|id| spec.items.position_of(ItemId(*id)));
+            let mut own: BTreeSet<_> = positions.map(|item| ItemRef { system, item }).collect();
+            own.retain(|at| config.may_hold(config.me, *at));
             let objection = scripts
                 .as_deref()
                 .filter(|_| !own.is_empty())

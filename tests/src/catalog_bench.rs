@@ -103,12 +103,12 @@ fn placed(items: usize, servers: usize) -> anyhow::Result<Config> {
     Ok(config)
 }
 
-fn socket(local: &Local, n: usize) -> PathBuf {
+pub(crate) fn socket(local: &Local, n: usize) -> PathBuf {
     local.state_dir().join(name(n)).join("flip.sock")
 }
 
 /// Sends a request and returns the body of the answer, whose code must be 200.
-fn ask(socket: &Path, method: &str, path: &str, body: Option<&Value>) -> anyhow::Result<String> {
+pub(crate) fn ask(socket: &Path, method: &str, path: &str, body: Option<&Value>) -> anyhow::Result<String> {
     let mut stream = UnixStream::connect(socket)?;
     let body = body.map(Value::to_string).unwrap_or_default();
     let kind = if body.is_empty() { "" } else { "Content-Type: application/json\r\n" };
@@ -124,7 +124,7 @@ fn ask(socket: &Path, method: &str, path: &str, body: Option<&Value>) -> anyhow:
     Ok(body.to_owned())
 }
 
-fn set(names: impl Iterator<Item = String>) -> Value {
+pub(crate) fn set(names: impl Iterator<Item = String>) -> Value {
     let edits: Vec<_> =
         names.map(|name| json!({ "set_item": { "system": "items", "value": name } })).collect();
     json!({ "edits": edits, "timeout_ms": 60_000 })

@@ -8,6 +8,7 @@ pub mod arp_bench;
 pub mod browser;
 pub mod busy;
 pub mod catalog_bench;
+pub mod edits_bench;
 pub mod failover;
 pub mod faults;
 pub mod flood;

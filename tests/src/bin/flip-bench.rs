@@ -7,6 +7,7 @@ use flip_core::config::IsolationPolicy;
 use flip_tests::arp_bench;
 use flip_tests::catalog_bench;
 use flip_tests::cluster::flip_binary;
+use flip_tests::edits_bench;
 use flip_tests::failover::{self, Kind, What};
 use flip_tests::flood;
 use flip_tests::hooks_bench;
@@ -54,6 +55,9 @@ enum Command {
     /// Edits a second that a majority has on disk, the status of many items, a new server that gets
     /// a large catalog, and placement by itself; on loopback.
     Catalog(Catalog),
+    /// Whether daemons with many items keep their leases through an edit and a scrape a second; on
+    /// loopback.
+    Edits(Edits),
     /// flip in a trial beside keepalived: what it foretells of ten failures and what it then does,
     /// what it costs, and its false alarms, in the same lab.
     Trial(Trial),
@@ -144,6 +148,19 @@ struct Catalog {
     /// Items in the status.
     #[arg(long, default_value_t = 10_000)]
     shown: usize,
+}
+
+#[derive(Args)]
+struct Edits {
+    /// Items after the last edit.
+    #[arg(long, default_value_t = 100_000)]
+    items: usize,
+    /// How many items are added, one each second.
+    #[arg(long, default_value_t = 60)]
+    edits: usize,
+    /// The profile of flip.
+    #[arg(long, default_value = "balanced")]
+    profile: String,
 }
 
 #[derive(Args)]
@@ -346,6 +363,9 @@ fn main() -> anyhow::Result<()> {
             let span = Duration::from_secs(span);
             let options = catalog_bench::Options { runs, span, clients, items, shown };
             catalog_bench::run(&options, &flip_binary()?)
+        }
+        Command::Edits(Edits { items, edits, profile }) => {
+            edits_bench::run(&edits_bench::Options { items, edits, profile }, &flip_binary()?)
         }
         Command::Arp(args) => {
             arp_bench::run(&args.addresses, Duration::from_secs(args.span), &flip_binary()?)

@@ -1,5 +1,6 @@
-//! `flip-bench shards`: processes with shards that all start at once, and what they cost at rest. Beside them
-//! runs etcd, with three servers and a lease for each member.
+//! `flip-bench shards`: processes with shards that all start at once, what they cost at rest, and
+//! whether later joins cost a lease. Beside them runs etcd, with three servers and a lease for each
+//! member.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -14,6 +15,7 @@ use crate::spread::Spread;
 
 const SEEDS: usize = 3;
 const START_TIMEOUT: Duration = Duration::from_secs(150);
+const LATER_JOINS: usize = 3;
 const ETCD_SERVERS: usize = 3;
 
 /// The cost of all processes together, for one second at rest.
@@ -27,6 +29,7 @@ struct Start {
     served_after: Duration,
     even_after: Duration,
     lost_leases: usize,
+    lost_by_joins: usize,
     false_verdicts: usize,
     cost: RestCost,
 }
@@ -37,10 +40,10 @@ struct Start {
 /// When a program is missing, or a cluster does not come to rest.
 pub fn run(sizes: &[usize], shard_counts: &[usize], runs: usize) -> anyhow::Result<()> {
     println!(
-        "| members | shards | all served, s | evenly, s | leases lost | live members declared down | processor \
-         time at rest, ms/s | packets/s |"
+        "| members | shards | all served, s | evenly, s | leases lost | by {LATER_JOINS} later joins | live \
+         members declared down | processor time at rest, ms/s | packets/s |"
     );
-    println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: |");
+    println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |");
 
     for &size in sizes {
         for &shards in shard_counts {
@@ -49,17 +52,18 @@ pub fn run(sizes: &[usize], shard_counts: &[usize], runs: usize) -> anyhow::Resu
                 Spread::new(starts.iter().map(|start| time(start).as_secs_f64()).collect(), 1)
             };
             println!(
-                "| flip, {size} | {shards} | {} | {} | {} | {} | {} |",
+                "| flip, {size} | {shards} | {} | {} | {} | {} | {} | {} |",
                 seconds(|start| start.served_after),
                 seconds(|start| start.even_after),
                 starts.iter().map(|start| start.lost_leases).sum::<usize>(),
+                starts.iter().map(|start| start.lost_by_joins).sum::<usize>(),
                 starts.iter().map(|start| start.false_verdicts).sum::<usize>(),
                 cost_columns(starts.iter().map(|start| &start.cost)),
             );
         }
 
         let costs: Vec<_> = (0..runs).map(|_| start_etcd(size)).collect::<Result<_, _>>()?;
-        println!("| etcd, {size} | | | | | | {} |", cost_columns(costs.iter()));
+        println!("| etcd, {size} | | | | | | | {} |", cost_columns(costs.iter()));
     }
     Ok(())
 }
@@ -75,16 +79,7 @@ fn start_flip(size: usize, shards: usize) -> anyhow::Result<Start> {
     (0..size).try_for_each(|n| fleet.start(n))?;
 
     let mut owners = Owners::default();
-    let mut served_after = None;
-    while !owners.is_even(size, shards) {
-        ensure!(start.elapsed() < START_TIMEOUT, "only {} of {shards} shards are served", owners.served());
-        fleet.watch(Duration::from_millis(100));
-        owners.read(fleet.other_lines.drain(..));
-
-        if owners.served() == shards {
-            served_after.get_or_insert(start.elapsed());
-        }
-    }
+    let served_after = owners.wait_until_even(&mut fleet, size, shards)? - start;
     let even_after = start.elapsed();
 
     let cost = rest_cost(&fleet.processes)?;
@@ -92,10 +87,17 @@ fn start_flip(size: usize, shards: usize) -> anyhow::Result<Start> {
     owners.read(fleet.other_lines.drain(..));
     ensure!(owners.served() == shards, "only {} of {shards} shards are served at rest", owners.served());
 
+    let lost_leases = owners.lost;
+    for n in size..size + LATER_JOINS {
+        fleet.start(n)?;
+        owners.wait_until_even(&mut fleet, n + 1, shards)?;
+    }
+
     Ok(Start {
-        served_after: served_after.unwrap_or(even_after),
+        served_after,
         even_after,
-        lost_leases: owners.lost,
+        lost_leases,
+        lost_by_joins: owners.lost - lost_leases,
         false_verdicts: fleet.false_verdicts(),
         cost,
     })
@@ -111,6 +113,27 @@ struct Owners {
 }
 
 impl Owners {
+    /// Waits until each member has its share. Returns when all shards were served first.
+    fn wait_until_even(
+        &mut self,
+        fleet: &mut Fleet,
+        members: usize,
+        shards: usize,
+    ) -> anyhow::Result<Instant> {
+        let start = Instant::now();
+        let mut served_at = None;
+        while !self.is_even(members, shards) {
+            ensure!(start.elapsed() < START_TIMEOUT, "only {} of {shards} shards are served", self.served());
+            fleet.watch(Duration::from_millis(100));
+            self.read(fleet.other_lines.drain(..));
+
+            if self.served() == shards {
+                served_at.get_or_insert_with(Instant::now);
+            }
+        }
+        Ok(served_at.unwrap_or(start))
+    }
+
     fn read(&mut self, lines: impl Iterator<Item = Line>) {
         for line in lines {
             let [what, shard, token, ..] = line.text.split(' ').collect::<Vec<_>>()[..] else { continue };
@@ -132,7 +155,9 @@ impl Owners {
         for member in self.running.values() {
             *loads.entry(member).or_default() += 1;
         }
-        self.served() == shards && loads.values().all(|load| *load <= shards.div_ceil(members))
+
+        let is_shared = loads.len() == members.min(shards);
+        self.served() == shards && is_shared && loads.values().all(|load| *load <= shards.div_ceil(members))
     }
 }
 

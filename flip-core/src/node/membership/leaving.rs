@@ -27,8 +27,8 @@ use crate::wire::message::{Leave, Message};
 pub(crate) struct LeaveState {
     /// When the departure began.
     pub(crate) since: Time,
-    /// When this node last let a server join during its departure. `voters/stopping.rs` then waits
-    /// anew, so that the new server has time to come up.
+    /// When the config has last got a new server during the departure. `voters/stopping.rs` then
+    /// waits anew, so that this server has time to come up.
     pub(crate) admitted_at: Option<Time>,
     /// Members that have not acknowledged the leave message; none until the items are released.
     pub(crate) unacknowledged: Option<BTreeSet<usize>>,

@@ -112,7 +112,7 @@ pub(crate) struct Membership {
     /// False while all items of this server are addresses on dead links.
     is_link_up: bool,
     /// Since when this node has seen no quorum in its current session.
-    isolated_since: Option<Time>,
+    pub(crate) isolated_since: Option<Time>,
     stall_backoff: StallBackoff,
     pub(crate) has_quorum: bool,
     pub(crate) ever_had_quorum: bool,
@@ -199,6 +199,13 @@ impl Membership {
             former_voter_sets: _,
             reassigned: _,
         } = self;
+
+        if let Some(leaving) = leaving {
+            let kept = (0..view.named()).filter_map(|server| to.server(server));
+            if kept.filter(|server| *server < to.named_servers()).count() < to.named_servers() {
+                leaving.admitted_at = Some(cx.now);
+            }
+        }
 
         view.reindex(to, cx.now);
         ballots.reindex(to);

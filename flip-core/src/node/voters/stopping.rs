@@ -61,7 +61,7 @@ impl VoterAgreement {
 
         if set.involves(&cx.config.my().id) {
             // This server is a voter of the set, or a former one. It waits `STOP_DELAY` to learn
-            // who else stops. The wait begins anew when it admits a new server to the cluster,
+            // who else stops. The wait begins anew when any member admits a server to the cluster,
             // because that server needs as long to come up.
             let may_get_news = cx.now.since(leaving.admitted_at.unwrap_or(leaving.since)) < STOP_DELAY;
             return may_get_news

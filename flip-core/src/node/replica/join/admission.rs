@@ -215,13 +215,6 @@ impl ReplicaManager {
         let Some(attempt) = attempts.find(|attempt| attempt.requester == requester) else { return };
 
         attempt.result = Some(result.clone().map(drop));
-        // A voter that is shutting down waits a moment to learn which other servers stop. That wait
-        // begins anew, to give the admitted server time to come up.
-        if let Some(leaving) = &mut base.members.leaving
-            && result.is_ok()
-        {
-            leaving.admitted_at = Some(base.cx.now);
-        }
 
         let by = format!("server {}", attempt.id);
         let from = attempt.addr.clone();

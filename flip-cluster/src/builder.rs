@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::internal::{MEMBER_FACT, MemberTiming, ZONE_FACT};
 
-use crate::agent::{AgentHandle, Settings};
+use crate::agent::{AgentHandle, AgentRef, Settings};
 use crate::cluster::Cluster;
 use crate::error::Error;
 use crate::test::Network;
@@ -238,7 +237,7 @@ impl Builder {
     /// # Panics
     /// Outside of a tokio runtime.
     pub async fn join(self) -> Result<Cluster, Error> {
-        Ok(Cluster(Arc::new(AgentHandle::spawn(self.0).await?)))
+        Ok(Cluster(AgentRef::new(AgentHandle::spawn(self.0).await?)))
     }
 }
 

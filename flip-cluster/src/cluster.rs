@@ -2,12 +2,14 @@
 
 use std::fmt::{self, Display};
 use std::sync::Arc;
+use std::time::Duration;
 
 use flip_core::Command;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
-use crate::agent::{AgentHandle, Request};
+use crate::agent::{AgentRef, Request};
 use crate::error::{Error, ErrorKind};
 use crate::health::Health;
 use crate::lease::Lease;
@@ -20,13 +22,21 @@ use crate::system::{Item, Shard, System};
 /// Call [`leave`](Self::leave) before the process ends. Dropping the last clone, and the last
 /// [`System`], is like a crash: the others take over when its leases have run out.
 #[derive(Clone)]
-pub struct Cluster(pub(crate) Arc<AgentHandle>);
+pub struct Cluster(pub(crate) AgentRef);
 
 impl Cluster {
     /// Returns this process.
     #[must_use]
     pub fn me(&self) -> Member {
         self.0.membership.load().me.clone().expect("`join` returns after the first snapshot")
+    }
+
+    /// Returns a handle that does not keep this process a member, and neither do its clones and its
+    /// systems. Give it to handlers: the member owns those, so with a plain clone in one, it would
+    /// outlive your last handle.
+    #[must_use]
+    pub fn weak(&self) -> Self {
+        Self(self.0.weak())
     }
 
     /// Returns the members that are up, this process included, ordered by id. It never waits. After
@@ -183,20 +193,62 @@ impl Cluster {
 
     /// Waits for SIGTERM or SIGINT, and then [leaves](Self::leave). systemd and Kubernetes stop a
     /// process with SIGTERM. From the first poll on, these signals no longer end the process by
-    /// themselves.
+    /// themselves. A second signal, half a second or more after the first, ends the membership at
+    /// once, as a crash would.
     ///
     /// It also returns if this member stops for another reason.
     ///
     /// # Errors
-    /// As [`Cluster::leave`], and if the signals cannot be caught.
+    /// As [`Cluster::leave`], after a second signal, and if the signals cannot be caught.
     pub async fn leave_on_signal(&self) -> Result<(), Error> {
-        let mut terminate = signal(SignalKind::terminate()).map_err(Error::io)?;
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(Error::io)?;
+        let mut signals = StopSignals::new()?;
+        tokio::select! {
+            () = signals.next() => {}
+            result = self.0.stopped() => return result,
+        }
 
         tokio::select! {
-            _ = terminate.recv() => self.leave().await,
-            _ = interrupt.recv() => self.leave().await,
-            result = self.0.stopped() => result,
+            biased;
+            result = self.leave() => result,
+            () = signals.repeated() => {
+                self.0.send(Request::Abort);
+                self.0.stopped().await?;
+                Err(Error::new(ErrorKind::Unfinished, "a second signal came before all handlers had returned"))
+            }
+        }
+    }
+}
+
+struct StopSignals {
+    terminate: Signal,
+    interrupt: Signal,
+}
+
+impl StopSignals {
+    fn new() -> Result<Self, Error> {
+        let terminate = signal(SignalKind::terminate()).map_err(Error::io)?;
+        let interrupt = signal(SignalKind::interrupt()).map_err(Error::io)?;
+        Ok(Self { terminate, interrupt })
+    }
+
+    async fn next(&mut self) {
+        tokio::select! {
+            _ = self.terminate.recv() => {}
+            _ = self.interrupt.recv() => {}
+        }
+    }
+
+    /// Waits for a signal that is no echo of the one just received. A wrapper such as `sudo` may
+    /// pass on a signal that this process has also got directly.
+    async fn repeated(&mut self) {
+        const ECHO_PERIOD: Duration = Duration::from_millis(500);
+
+        let first_at = Instant::now();
+        loop {
+            self.next().await;
+            if first_at.elapsed() >= ECHO_PERIOD {
+                return;
+            }
         }
     }
 }

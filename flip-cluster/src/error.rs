@@ -1,5 +1,7 @@
 //! The error of all operations.
 
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -14,6 +16,25 @@ use flip_runtime::driver::CommandError;
 pub struct Error {
     kind: ErrorKind,
     message: String,
+    source: Option<ErrorSource>,
+}
+
+pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// The cause of an error. Nothing changes it, so a panic leaves nothing half done.
+#[derive(Debug)]
+pub(crate) struct ErrorSource(AssertUnwindSafe<Arc<dyn std::error::Error + Send + Sync>>);
+
+impl ErrorSource {
+    pub(crate) fn new(error: impl Into<BoxError>) -> Self {
+        Self(AssertUnwindSafe(error.into().into()))
+    }
+}
+
+impl Clone for ErrorSource {
+    fn clone(&self) -> Self {
+        Self(AssertUnwindSafe(Arc::clone(&self.0)))
+    }
 }
 
 /// The category of an [`Error`].
@@ -31,14 +52,19 @@ pub enum ErrorKind {
     TimedOut,
     /// This process is no longer a member.
     Stopped,
-    /// This process has left, but a handler of [`SystemBuilder::run`](crate::SystemBuilder::run)
-    /// has failed or was dropped before it had finished.
+    /// This process has left, or has stopped a system, but a handler of
+    /// [`SystemBuilder::run`](crate::SystemBuilder::run) has failed or was dropped before it had
+    /// finished.
     Unfinished,
 }
 
 impl Error {
     pub(crate) fn new(kind: ErrorKind, message: impl fmt::Display) -> Self {
-        Self { kind, message: message.to_string() }
+        Self { kind, message: message.to_string(), source: None }
+    }
+
+    pub(crate) fn caused_by(self, source: Option<ErrorSource>) -> Self {
+        Self { source, ..self }
     }
 
     pub(crate) fn invalid(message: impl fmt::Display) -> Self {
@@ -46,7 +72,7 @@ impl Error {
     }
 
     pub(crate) fn io(error: io::Error) -> Self {
-        Self::new(ErrorKind::Io, error)
+        Self::new(ErrorKind::Io, &error).caused_by(Some(ErrorSource::new(error)))
     }
 
     pub(crate) fn stopped() -> Self {
@@ -65,7 +91,10 @@ impl Error {
             "key_file" => "secret",
             "bind" | "port" => "bind or advertise",
             "bootstrap_expect" => "expect",
-            path => path.strip_prefix("cluster.").unwrap_or(path),
+            "lease" => "profile",
+            path if path.starts_with("join") => "seeds",
+            path if path.starts_with("servers") => "id",
+            path => path,
         };
         Self::invalid(format!("{setting}: {message}"))
     }
@@ -102,12 +131,43 @@ impl fmt::Debug for Error {
     }
 }
 
-impl std::error::Error for Error {}
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        self.source.as_ref().map(|source| &**source.0 as _)
+    }
+}
+
+/// The error that a handler has returned.
+#[derive(Clone, Debug)]
+pub(crate) struct ReturnedError {
+    /// With its causes, as far as they are known.
+    text: String,
+    source: Option<ErrorSource>,
+}
+
+impl ReturnedError {
+    /// For an error of which only `Display` is known. With `{:#}`, anyhow and eyre print the
+    /// causes.
+    pub(crate) fn of_text(error: &impl fmt::Display) -> Self {
+        Self { text: format!("{error:#}"), source: None }
+    }
+
+    pub(crate) fn new(error: BoxError) -> Self {
+        let mut text = error.to_string();
+        for cause in std::iter::successors(error.source(), |error| error.source()).map(ToString::to_string) {
+            // Some errors quote their cause themselves.
+            if !text.contains(&cause) {
+                text = format!("{text}: {cause}");
+            }
+        }
+        Self { text, source: Some(ErrorSource::new(error)) }
+    }
+}
 
 /// Why a handler has not finished its work. Its text continues "the handler ".
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(crate) enum HandlerError {
-    Returned(String),
+    Returned(ReturnedError),
     Panicked(String),
     InvalidItem,
     LeaseExpired,
@@ -115,10 +175,17 @@ pub(crate) enum HandlerError {
     WarmUpExceeded(Duration),
 }
 
+impl HandlerError {
+    pub(crate) fn source(&self) -> Option<ErrorSource> {
+        let Self::Returned(error) = self else { return None };
+        error.source.clone()
+    }
+}
+
 impl fmt::Display for HandlerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Returned(error) => write!(f, "has failed: {}", one_line(error)),
+            Self::Returned(error) => write!(f, "has failed: {}", one_line(&error.text)),
             Self::Panicked(message) => write!(f, "has panicked: {}", one_line(message)),
             Self::InvalidItem => f.write_str("cannot parse the item"),
             Self::LeaseExpired => f.write_str("was dropped, because its lease has ended"),

@@ -5,8 +5,16 @@
 #[non_exhaustive]
 pub struct Health {
     /// The answer for a readiness probe. It is true if this member has a quorum, is not leaving,
-    /// and has once served its share of each system that it has declared. Items that arrive later
-    /// do not change it.
+    /// and has proved itself:
+    ///
+    /// - It has declared its systems. flip expects a further one for 2 s, or for 10 s if other
+    ///   members run a system that this one neither runs nor observes.
+    /// - It has served its share of each for 2 s. Once a rolling update is under way, one item is
+    ///   enough, because it gets its share from the next member that leaves.
+    /// - It fails no item, except those that fail on another member too.
+    ///
+    /// Later failures end that only if it serves no item at all, while another member serves one
+    /// that it has failed.
     ///
     /// Do not use it for a liveness probe: a restart does not bring a quorum back.
     pub is_ready: bool,

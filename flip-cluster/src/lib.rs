@@ -112,9 +112,13 @@
 //! ```
 //!
 //! The folder `examples` has a leader whose late writes PostgreSQL refuses, and a sharded service with axum.
-//! The module `flip::test` runs your handlers on a virtual network, with cuts and loss.
+//! The module `flip::test` runs your handlers on a virtual network, with cuts, loss and pauses.
 //!
 //! ## Routing and probes
+//!
+//! If each shard has a state in memory, `SystemBuilder::serve` keeps it, and returns a `Router`.
+//! Its `route` gives a request that state, or calls your function with the owner, and waits while
+//! the shard moves.
 //!
 //! | to find out | call |
 //! | --- | --- |
@@ -122,18 +126,20 @@
 //! | the same, after a move has ended | `System::wait_for_owner` |
 //! | each change of an owner | `System::owners` |
 //! | whether this process may serve a request | `System::lease` |
-//! | whether it is ready | `cluster.health().is_ready` |
+//! | the items of a system | `System::items` |
+//! | whether it has proved itself, for a readiness probe | `cluster.health().is_ready` |
 //! | its metrics, for Prometheus | `Cluster::metrics` |
 //!
 //! ## When something fails
 //!
 //! | what happens | result |
 //! | --- | --- |
-//! | a member calls `leave` | its leases are revoked, and each item moves when its handler has returned |
+//! | a member calls `leave`, or `System::stop` | its leases are revoked, and each item moves when its handler has returned |
 //! | a member dies, is paused or is cut off | its handlers are dropped, and its items move when their leases have run out: after 2 s, or 1 s with `Profile::Fast`; twice that in an overloaded cluster of more than 16 members or 512 items |
 //! | a revoked handler fails, or takes longer than its `grace` of 10 s | the item moves; flip logs an error, and for a handler of `SystemBuilder::run`, `leave` returns it |
 //! | a handler returns, fails or panics by itself | it starts again a second later |
 //! | it fails or panics three times, or exceeds its `warm_up` | another member gets the item; this one tries again after 30 s, and ever less often |
+//! | it fails on a member that has just joined | the item goes back at once, and that member does not get ready |
 //! | it calls `Lease::resign` | the item moves as planned |
 //! | the program blocks its runtime | nothing moves, because flip has a thread of its own; with `Builder::watchdog`, all items do |
 //! | a voter leaves or dies | another member gets its vote within seconds |
@@ -200,6 +206,7 @@ mod lease;
 mod member;
 mod message;
 mod owners;
+mod router;
 mod system;
 mod system_builder;
 pub mod test;
@@ -212,5 +219,6 @@ pub use lease::{Lease, Token};
 pub use member::{Change, Changes, Member};
 pub use message::{Message, Messages};
 pub use owners::Owners;
+pub use router::{Local, Router};
 pub use system::{Item, Shard, System};
 pub use system_builder::SystemBuilder;

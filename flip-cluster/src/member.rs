@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
+use std::hash::{Hash, Hasher};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use tokio::sync::mpsc;
 
 /// A process in the cluster, as it was at one moment. Cheap to clone.
 ///
-/// Two values are equal if they are the same run of the same process, whatever their tags.
+/// Two values are equal if they are the same run of the same process, whatever their tags. They are
+/// ordered by id, and the runs of one process by age.
 #[derive(Clone)]
 pub struct Member(pub(crate) Arc<MemberState>);
 
@@ -54,15 +56,37 @@ impl Member {
     pub fn tags(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.facts.iter().filter(|(key, _)| *key != MEMBER_FACT).map(|(key, value)| (&**key, &**value))
     }
+
+    fn identity(&self) -> (&str, u64) {
+        (&self.0.id, self.0.generation)
+    }
 }
 
 impl PartialEq for Member {
     fn eq(&self, other: &Self) -> bool {
-        self.0.generation == other.0.generation && self.0.id == other.0.id
+        self.identity() == other.identity()
     }
 }
 
 impl Eq for Member {}
+
+impl PartialOrd for Member {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Member {
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        self.identity().cmp(&other.identity())
+    }
+}
+
+impl Hash for Member {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.identity().hash(state);
+    }
+}
 
 impl fmt::Display for Member {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -13,9 +13,9 @@ use flip_core::catalog::Edit;
 use flip_core::internal::Model;
 use flip_core::internal::{Declaration, DeclarationKind, EditScope, check_system_names};
 use serde_json::json;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::agent::{AgentHandle, DeclaredSystem, Handler, HandlerLimits, Request, SystemView};
+use crate::agent::{AgentRef, DeclaredSystem, Handler, HandlerLimits, Request, SystemView};
 use crate::error::Error;
 use crate::lease::Lease;
 use crate::member::Member;
@@ -51,12 +51,11 @@ impl FromStr for Shard {
 /// A named set of items, of which each has one owner. Cheap to clone. Like a
 /// [`Cluster`](crate::Cluster), it keeps this process a member.
 pub struct System<T> {
-    agent: Arc<AgentHandle>,
+    agent: AgentRef,
     name: Arc<str>,
     kind: DeclarationKind,
     /// The number of items in the declaration.
     count: usize,
-    is_observer: bool,
     view: Arc<SystemView>,
     owners_changed: watch::Receiver<()>,
     item: PhantomData<fn() -> T>,
@@ -66,7 +65,7 @@ impl<T: Item> System<T> {
     /// Creates what the cluster lacks of a system, and makes this member a candidate for its items.
     /// Without a handler, it only observes them.
     pub(crate) async fn declare(
-        agent: &Arc<AgentHandle>,
+        agent: &AgentRef,
         name: &str,
         kind: DeclarationKind,
         items: Vec<T>,
@@ -76,10 +75,9 @@ impl<T: Item> System<T> {
     ) -> Result<Self, Error> {
         let items = item_names(name, items)?;
         if let Some(replaced) = replaces {
-            check_system_names(replaced, &[]).map_err(Error::of_config)?;
+            check_names(replaced, &[])?;
         }
         let count = items.len();
-        let is_observer = handler.is_none();
 
         let shard_count = (kind == DeclarationKind::Shards).then_some(count);
         let system = DeclaredSystem::new(handler, limits, shard_count);
@@ -87,11 +85,10 @@ impl<T: Item> System<T> {
         agent.declare(&Declaration { name, kind, items: &items, replaces }, system).await?;
 
         Ok(Self {
-            agent: Arc::clone(agent),
+            agent: agent.clone(),
             name: name.into(),
             kind,
             count,
-            is_observer,
             view,
             owners_changed,
             item: PhantomData,
@@ -113,15 +110,35 @@ impl<T: Item> System<T> {
     /// # Errors
     /// If this process is no longer a member.
     pub async fn wait_for_owner(&self, item: &T) -> Result<Member, Error> {
+        self.wait_for_owner_except(item, None).await
+    }
+
+    pub(crate) async fn wait_for_owner_except(
+        &self,
+        item: &T,
+        except: Option<&Member>,
+    ) -> Result<Member, Error> {
         let name = item.to_string();
         let mut changes = self.owners_changed.clone();
         loop {
             changes.mark_unchanged();
-            if let Some(owner) = self.view.owners.load().of_name(&name) {
+            if let Some(owner) = self.view.owners.load().of_name(&name).filter(|it| Some(it) != except) {
                 return Ok(owner);
             }
             changes.changed().await.map_err(|_| Error::stopped())?;
         }
+    }
+
+    /// Returns whether a member is this process, or an earlier run of it.
+    pub(crate) fn is_me(&self, member: &Member) -> bool {
+        self.agent.membership.load().me.as_ref().is_some_and(|me| me.id() == member.id())
+    }
+
+    /// Returns the items of the system, with or without an owner. It never waits, so it may lack a
+    /// change that another member has just made.
+    pub fn items(&self) -> Vec<T> {
+        // An operator may have added an item that is not of this type.
+        self.view.owners.load().names().filter_map(|name| name.parse().ok()).collect()
     }
 
     /// Returns the changes of the owners, beginning with the present ones.
@@ -153,11 +170,9 @@ impl<T: Item> System<T> {
             // The item is written even if this member's config has it, because that config may be
             // outdated, or have an earlier attempt that no majority has stored.
             let mut edits = declaration.edits(config, EditScope::Items).map_err(Error::of_conflict)?;
-            if self.is_observer {
-                // That edit adds the system to this member's entry, which would make an observer a
-                // candidate for the items.
-                edits.retain(|edit| !matches!(edit, Edit::ChangeServer { .. }));
-            }
+            // That edit adds the system to this member's entry, which would make an observer a
+            // candidate for the items.
+            edits.retain(|edit| !matches!(edit, Edit::ChangeServer { .. }));
             Ok(edits)
         })
         .await
@@ -182,6 +197,27 @@ impl<T: Item> System<T> {
             Ok(if may_exist { edits.clone() } else { Vec::new() })
         })
         .await
+    }
+
+    /// Revokes this member's leases of the system, and waits for the handlers. The process stays a
+    /// member and still knows the owners, and may declare the system again. If the future is
+    /// dropped, the system still stops.
+    ///
+    /// # Errors
+    /// If this process is no longer a member. Also if a handler of
+    /// [`SystemBuilder::run`](crate::SystemBuilder::run) has failed or was dropped before it had
+    /// finished; the system has stopped then.
+    pub async fn stop(&self) -> Result<(), Error> {
+        let (reply, response) = oneshot::channel();
+        self.agent.send(Request::Stop { system: self.name.to_string(), view: Arc::clone(&self.view), reply });
+        response.await.unwrap_or_else(|_| Err(Error::stopped()))
+    }
+
+    /// Returns a handle that does not keep this process a member, as
+    /// [`Cluster::weak`](crate::Cluster::weak) does.
+    #[must_use]
+    pub fn weak(&self) -> Self {
+        Self { agent: self.agent.weak(), ..self.clone() }
     }
 
     /// Makes the edits that `plan` returns for the current config, if the items of this system may
@@ -263,13 +299,29 @@ fn item_names<T: Item>(system: &str, items: impl IntoIterator<Item = T>) -> Resu
         )));
     }
 
-    // An error has the position of the item in the caller's list, so duplicates are removed later.
     let listed: Vec<_> = names.iter().map(String::as_str).collect();
-    check_system_names(system, &listed).map_err(Error::of_config)?;
+    check_names(system, &listed)?;
 
     let mut seen = BTreeSet::new();
     names.retain(|name| seen.insert(name.clone()));
     Ok(names)
+}
+
+/// Checks the name of a system and those of its items.
+fn check_names(system: &str, items: &[&str]) -> Result<(), Error> {
+    let problem_of =
+        |items: &[&str]| Some(check_system_names(system, items).err()?.into_iter().next()?.message);
+    if let Some(problem) = problem_of(&[]) {
+        return Err(Error::invalid(format!("the system {system:?} is not valid: {problem}")));
+    }
+    if problem_of(items).is_none() {
+        return Ok(());
+    }
+
+    let mut problems = items.iter().enumerate().filter_map(|(at, item)| Some((at, problem_of(&[item])?)));
+    problems.next().map_or(Ok(()), |(at, problem)| {
+        Err(Error::invalid(format!("the item at index {at} of {system} is not valid: {problem}")))
+    })
 }
 
 #[cfg(test)]
@@ -280,6 +332,6 @@ mod tests {
     fn an_error_has_the_position_of_the_item_in_the_list() {
         let items = ["plain", "plain", "not plain", ""].map(str::to_owned);
         let error = item_names("carts", items).unwrap_err().to_string();
-        assert!(error.starts_with("system.carts.data[3]: found an empty string"), "{error}");
+        assert!(error.starts_with("the item at index 3 of carts is not valid: found an empty"), "{error}");
     }
 }

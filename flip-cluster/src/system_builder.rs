@@ -1,19 +1,24 @@
 //! The settings of a system.
 
+use std::any::Any;
 use std::fmt::{self, Display};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::internal::DeclarationKind;
 
-use crate::agent::{AgentHandle, Handler, HandlerLimits};
+use crate::agent::{AgentRef, Handler, HandlerLimits};
 use crate::cluster::Cluster;
-use crate::error::Error;
+use crate::error::{BoxError, Error, ReturnedError};
 use crate::lease::Lease;
+use crate::router::{OpenItems, Router};
 use crate::system::{Item, MAX_ITEMS, Shard, System};
 
 /// The limit of [`SystemBuilder::grace`] and [`SystemBuilder::warm_up`].
 const MAX_HANDLER_LIMIT: Duration = Duration::from_secs(24 * 60 * 60);
+/// The warm-up of [`SystemBuilder::serve`], unless the program sets one.
+const DEFAULT_LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The settings of a system, from [`Cluster::system`]. Without [`shards`](Self::shards) or
 /// [`items`](Self::items), it is a [singleton](Cluster::singleton).
@@ -21,7 +26,7 @@ const MAX_HANDLER_LIMIT: Duration = Duration::from_secs(24 * 60 * 60);
 /// The times apply to this process alone, so a rolling update can change them.
 #[must_use = "a builder does nothing until `run` or `observe` is awaited"]
 pub struct SystemBuilder<T> {
-    agent: Arc<AgentHandle>,
+    agent: AgentRef,
     name: String,
     kind: DeclarationKind,
     items: Vec<T>,
@@ -53,7 +58,7 @@ impl Cluster {
     /// ```
     pub fn system(&self, name: &str) -> SystemBuilder<String> {
         SystemBuilder {
-            agent: Arc::clone(&self.0),
+            agent: self.0.clone(),
             name: name.to_owned(),
             kind: DeclarationKind::Singleton,
             items: vec![name.to_owned()],
@@ -123,10 +128,15 @@ impl<T: Item> SystemBuilder<T> {
     /// A handler that returns or panics before its lease is revoked starts again a second later.
     /// After three errors or panics, each within a minute of the last, another member gets the
     /// item. This one tries again after 30 s, and then doubles that pause up to 8 minutes. If no
-    /// other member can take the item, the pause grows from 1 s to 30 s.
+    /// other member can take the item, the pause grows from 1 s to 30 s. A member that joins
+    /// running ones gives an item back at its first failure until it is
+    /// [ready](crate::Health::is_ready), and tries another one after 5 s at first.
     ///
     /// [`Cluster::leave`] fails if a handler that it revokes fails, or does not return within its
-    /// [`grace`](Self::grace).
+    /// [`grace`](Self::grace). The handler's error is the [source](std::error::Error::source) of
+    /// that error if it is an [`io::Error`] or a `Box<dyn Error + Send + Sync>`.
+    ///
+    /// Cancel safe: if the future is dropped or fails, the system is [stopped](System::stop).
     ///
     /// # Errors
     /// As [`Cluster::shards`] and [`Cluster::spread`], if a time is longer than a day, and if this
@@ -141,6 +151,40 @@ impl<T: Item> SystemBuilder<T> {
     {
         self.limits.must_finish = true;
         self.declare(Some(erase_types(handler))).await
+    }
+
+    /// Like [`run`](Self::run), for items that have a state in memory, to which the [`Router`]
+    /// leads each request. `load` makes that state, within the [`warm_up`](Self::warm_up), which is
+    /// a minute by default. When the item has to move, `save` gets the state after the last request
+    /// has dropped it. If the lease runs out, the state is only dropped.
+    ///
+    /// # Errors
+    /// As [`run`](Self::run).
+    pub async fn serve<S, Load, Save, E>(
+        mut self,
+        load: impl Fn(Lease<T>) -> Load + Send + Sync + 'static,
+        save: impl Fn(Lease<T>, S) -> Save + Send + Sync + 'static,
+    ) -> Result<Router<T, S>, Error>
+    where
+        T: Clone,
+        S: Send + Sync + 'static,
+        Load: Future<Output = Result<S, E>> + Send + 'static,
+        Save: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<Box<dyn std::error::Error + Send + Sync>>,
+    {
+        self.limits.warm_up.get_or_insert(DEFAULT_LOAD_TIMEOUT);
+        let (open, save) = (Arc::new(OpenItems::default()), Arc::new(save));
+
+        let for_handlers = Arc::clone(&open);
+        let handler = move |lease: Lease<T>| {
+            let (open, loading, save) = (Arc::clone(&for_handlers), load(lease.clone()), Arc::clone(&save));
+            async move {
+                let state = loading.await.map_err(Into::<BoxError>::into)?;
+                let state = open.serve_until_revoked(lease.clone(), state).await;
+                save(lease, state).await.map_err(Into::<BoxError>::into)
+            }
+        };
+        Ok(Router::new(self.run(handler).await?, open))
     }
 
     /// Like [`Self::run`], for a handler that returns no error, and may leave its end to flip: to
@@ -191,7 +235,7 @@ impl<T: Item> SystemBuilder<T> {
     }
 }
 
-/// Wraps the program's handler for the agent, which knows items and errors only as text.
+/// Wraps the program's handler for the agent, which knows items only as text.
 fn erase_types<T: Item, F, E>(handler: impl Fn(Lease<T>) -> F + Send + Sync + 'static) -> Handler
 where
     F: Future<Output = Result<(), E>> + Send + 'static,
@@ -199,8 +243,22 @@ where
 {
     Arc::new(move |item, grant| {
         let run = handler(Lease { item: item.parse().ok()?, grant });
-        Some(Box::pin(async { run.await.map_err(|error| error.to_string()) }))
+        Some(Box::pin(async {
+            let Err(error) = run.await else { return Ok(()) };
+            let text = ReturnedError::of_text(&error);
+            Err(known_error::<F>(Err(error)).map_or(text, ReturnedError::new))
+        }))
     })
+}
+
+/// Returns a handler's error if its type is known to have a source. The released `run` asks only
+/// for `Display`, and not even for `'static`, which follows for the output of the future alone.
+fn known_error<F: Future + 'static>(output: F::Output) -> Option<BoxError> {
+    let output: Box<dyn Any> = Box::new(output);
+    match output.downcast::<Result<(), BoxError>>() {
+        Ok(result) => result.err(),
+        Err(output) => output.downcast::<io::Result<()>>().ok()?.err().map(Into::into),
+    }
 }
 
 impl<T> fmt::Debug for SystemBuilder<T> {

@@ -35,11 +35,15 @@
 //! # Ok(()) }
 //! ```
 //!
-//! To crash a member, drop its [`Cluster`](crate::Cluster) and its systems.
+//! To crash a member, drop its [`Cluster`](crate::Cluster) and its systems. A handler that
+//! needs one of them must have a [weak](crate::Cluster::weak) one. [`TestLease`] tests a handler
+//! without any cluster.
 
 mod host;
+mod lease;
+mod pause;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::panic::RefUnwindSafe;
@@ -51,6 +55,8 @@ use flip_runtime::os::lock;
 use tokio::time::Instant;
 
 use self::host::Port;
+pub use self::lease::TestLease;
+pub(crate) use self::pause::PauseSwitch;
 use crate::error::{Error, ErrorKind};
 
 /// A virtual network. Pass it to [`Builder::network`](crate::Builder::network). Cheap to clone.
@@ -82,6 +88,10 @@ struct NetworkState {
     ports: BTreeMap<SocketAddr, Port>,
     /// The partition of each address that is not in the main one.
     partitions: BTreeMap<SocketAddr, u64>,
+    /// The pairs of members that are cut off from each other, the lower address first.
+    cut_links: BTreeSet<(SocketAddr, SocketAddr)>,
+    /// Of the last member that was started with each address.
+    pause_switches: BTreeMap<SocketAddr, PauseSwitch>,
     loss: f64,
     dns: BTreeMap<String, Vec<IpAddr>>,
     /// The source of unique numbers for partitions, addresses and generations.
@@ -98,6 +108,8 @@ impl Network {
             random,
             ports: [].into(),
             partitions: [].into(),
+            cut_links: [].into(),
+            pause_switches: [].into(),
             loss: 0.0,
             dns: [].into(),
             counter: 0,
@@ -130,9 +142,38 @@ impl Network {
         state.partitions.extend(members.into_iter().map(|member| (member, state.counter)));
     }
 
-    /// Ends all cuts. The loss stays.
+    /// Cuts the link between two members, in both directions. They still reach all others.
+    pub fn cut(&self, one: SocketAddr, other: SocketAddr) {
+        lock(&self.state).cut_links.insert((one.min(other), one.max(other)));
+    }
+
+    /// Ends all cuts. The loss and the pauses stay.
     pub fn heal(&self) {
-        lock(&self.state).partitions.clear();
+        let mut state = lock(&self.state);
+        state.partitions.clear();
+        state.cut_links.clear();
+    }
+
+    /// Pauses a member and its handlers, as SIGSTOP does. Its clock goes on, and its datagrams
+    /// wait. Tasks that your program has spawned go on too.
+    ///
+    /// # Panics
+    /// If no member has had this address.
+    pub fn pause(&self, member: SocketAddr) {
+        self.pause_switch(member).set(true);
+    }
+
+    /// Ends the pause of a member.
+    ///
+    /// # Panics
+    /// If no member has had this address.
+    pub fn resume(&self, member: SocketAddr) {
+        self.pause_switch(member).set(false);
+    }
+
+    pub(crate) fn pause_switch(&self, member: SocketAddr) -> PauseSwitch {
+        let switch = lock(&self.state).pause_switches.get(&member).cloned();
+        switch.unwrap_or_else(|| panic!("no member has the address {member}"))
     }
 
     /// Sets the share of datagrams that are lost.
@@ -163,6 +204,7 @@ impl Network {
             return Err(Error::new(ErrorKind::Io, format!("cannot listen on {addr}: another member has it")));
         }
         let arrival = Arc::clone(&state.ports.entry(addr).or_default().arrival);
+        state.pause_switches.insert(addr, PauseSwitch::new());
         drop(state);
 
         let endpoint = host::endpoint(self.clone(), addr, arrival);
@@ -182,6 +224,7 @@ impl fmt::Debug for Network {
 impl NetworkState {
     fn is_cut(&self, from: SocketAddr, to: SocketAddr) -> bool {
         self.partitions.get(&from) != self.partitions.get(&to)
+            || self.cut_links.contains(&(from.min(to), from.max(to)))
     }
 
     fn loses_datagram(&mut self) -> bool {

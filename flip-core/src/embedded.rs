@@ -4,8 +4,7 @@
 //! - `member` generates the config with which a member starts.
 //! - `declaration` turns a program's request for a system into edits of the cluster's config, and
 //!   `turns` keeps all members from making the same edits at once.
-//! - This file answers questions about a system: its items, how many of them a member should hold,
-//!   and which member holds one.
+//! - This file answers questions about a system: its items, and which member holds one.
 
 mod declaration;
 mod member;
@@ -17,19 +16,8 @@ pub use self::declaration::{Declaration, DeclarationConflict, DeclarationKind, E
 pub use self::member::{MemberOptions, MemberSettings, MemberTiming};
 pub use self::turns::ItemTurn;
 use crate::base::id::ItemId;
-use crate::config::{Model, ModelSystem, SHARD_COUNT};
+use crate::config::Model;
 use crate::node::Node;
-
-/// Returns the cluster's number of shards of a system.
-#[must_use]
-pub fn shard_count(system: &ModelSystem) -> usize {
-    // A system from an older release has only its items.
-    stored_shard_count(system).unwrap_or_else(|| system.items.named_len())
-}
-
-fn stored_shard_count(system: &ModelSystem) -> Option<usize> {
-    usize::try_from(system.config.get(SHARD_COUNT)?.as_u64()?).ok()
-}
 
 /// Returns whether an item's name is the number of one of `count` shards.
 #[must_use]
@@ -43,28 +31,6 @@ pub fn item_names<'a>(config: &'a Model, system: &str) -> BTreeSet<&'a str> {
     let items =
         config.systems.iter().filter(|known| known.name == system).flat_map(|known| known.items.iter());
     items.filter(|item| !item.retired).map(|item| &*item.name).collect()
-}
-
-/// Returns how many items of a system this member holds at least, once they are spread evenly; none
-/// if it does not take part in that system. A member reports that it is ready only after it has
-/// reached this share.
-#[must_use]
-pub fn fair_share(node: &Node, system: &str) -> Option<usize> {
-    let config = node.model();
-    let position = config.systems.iter().position(|known| known.name == system)?;
-    if !config.takes_part(config.me, position) {
-        return None;
-    }
-    if node.waits_for_other_version(position) {
-        // A system that replaces another gets no items while members serve the old system. A
-        // rolling update that waited for this member's share would never replace those members.
-        return Some(0);
-    }
-
-    // Members that are down count too. That gives a smaller share, which this member still has
-    // after they return.
-    let members = (0..config.servers.len()).filter(|server| config.takes_part(*server, position));
-    Some(config.systems[position].items.named_len() / members.count())
 }
 
 /// Returns the position of the server that owns an item, among those that `is_member` accepts.

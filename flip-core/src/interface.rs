@@ -101,6 +101,8 @@ pub enum NodeInput<'a> {
     /// A local dependency of an item, such as its link, has failed, or has recovered (`trouble` is
     /// none).
     Usable { item: ItemRef, trouble: Option<String> },
+    /// The program that embeds flip has joined, or has changed its systems.
+    Declares(ProgramSystems),
     /// This process cannot serve any item of the system of this name, or can again (`fault` is none).
     Serves { system: String, fault: Option<SystemFault> },
     /// The `preflight` hook of the item's script has ended. It tests whether this server could take
@@ -169,6 +171,40 @@ pub trait ScriptRules: fmt::Debug + RefUnwindSafe + Send + Sync {
     fn has_settings_section(&self, script: &str) -> bool;
 }
 
+/// The systems that a program has declared, by name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ProgramSystems(pub BTreeMap<String, SystemRole>);
+
+/// A program's part in a system.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SystemRole {
+    /// It has a handler for the items.
+    Serves,
+    /// It only wants to know their owners.
+    Observes,
+    /// It has had a handler, and has withdrawn that.
+    Stopped,
+}
+
+impl ProgramSystems {
+    pub(crate) fn role(&self, system: &str) -> Option<SystemRole> {
+        self.0.get(system).copied()
+    }
+
+    pub(crate) fn serves(&self, system: &str) -> bool {
+        self.role(system) == Some(SystemRole::Serves)
+    }
+
+    pub(crate) fn served(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().filter(|(_, role)| **role == SystemRole::Serves).map(|(name, _)| name.as_str())
+    }
+
+    /// Returns whether there are systems, and the program serves none of them.
+    pub(crate) fn only_observes(&self) -> bool {
+        !self.0.is_empty() && self.served().next().is_none()
+    }
+}
+
 /// Why a process cannot serve a system.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SystemFault {
@@ -192,8 +228,6 @@ pub struct HostProblem {
 /// A state that the driver reports in each turn, whether it has changed or not.
 #[derive(Debug)]
 pub enum HostState<'a> {
-    /// Whether the program that embeds flip has declared systems, and has a handler for none.
-    OnlyObserves(bool),
     /// Whether this host has a fence.
     Fenced(bool),
     /// Whether the longest lease that this node may grant is stored on disk. Otherwise it grants

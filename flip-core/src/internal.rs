@@ -1,5 +1,6 @@
 //! The interface for flip's own crates. **Nothing here is stable:** it may change in any release.
 
+pub use crate::base::event::JOIN_ACTION;
 pub use crate::base::secret::{Secret, without_arguments};
 pub use crate::base::{codec, limits, text};
 pub use crate::config::key_path::{KeyPath, PathStep};
@@ -10,11 +11,11 @@ pub use crate::config::reference::editions::{EDITIONS, sections_of};
 pub use crate::config::reference::kinds::{ValueKind, kinds_of};
 pub use crate::embedded::{
     Declaration, DeclarationConflict, DeclarationKind, EditScope, ItemTurn, MemberOptions, MemberSettings,
-    MemberTiming, fair_share, is_shard_of, item_names, item_owner, shard_count,
+    MemberTiming, is_shard_of, item_names, item_owner,
 };
 pub use crate::interface::{
     Alert, ChangeMode, ChangeOptions, CommandFailure, Effect, FailureKind, HostProblem, HostState, NodeInput,
-    NodeOutput, RecoveryCause, ScriptRules, StateWrite, StopReason, SystemFault,
+    NodeOutput, ProgramSystems, RecoveryCause, ScriptRules, StateWrite, StopReason, SystemFault, SystemRole,
 };
 pub use crate::lifecycle::{
     ExchangeError, IsLocal, JoinError, JoinProcedure, JoinTarget, Lifecycle, LifecycleInput, LifecycleOutput,

@@ -1,14 +1,12 @@
 //! Publishes the `Health` of this member, at the end of each turn of the event loop.
 //!
-//! A member's *share* of a system is the number of items that it has at least when they are spread
-//! evenly. It becomes ready once it has served its share of each system. It is isolated if it
-//! reaches no majority of the voters although it has had the time to.
+//! The node decides when the member has proved itself. The member is isolated if it reaches no
+//! majority of the voters although it has had the time to.
 
 use std::sync::Arc;
 
 use flip_core::Node;
 use flip_core::internal::counters::VoterCount;
-use flip_core::internal::fair_share;
 
 use super::Agent;
 use crate::health::Health;
@@ -32,7 +30,7 @@ impl Agent {
     pub(super) fn publish_health(&self, node: &Node, voters: VoterCount) {
         let may_serve = !node.is_leaving() && !self.is_runtime_blocked();
         let health = Health {
-            is_ready: voters.has_quorum && may_serve && self.has_reached_all_shares(),
+            is_ready: voters.has_quorum && may_serve && node.is_program_ready(),
             has_quorum: voters.has_quorum,
             voters: voters.all,
             voters_up: voters.up,
@@ -42,20 +40,6 @@ impl Agent {
 
         if **self.health.load() != health {
             self.health.store(Arc::new(health));
-        }
-    }
-
-    fn has_reached_all_shares(&self) -> bool {
-        self.systems.values().all(|declared| declared.has_reached_share || declared.handler.is_none())
-    }
-
-    /// Records the systems of which this member serves its share now.
-    pub(super) fn note_shares(&mut self, node: &Node) {
-        for (name, declared) in &mut self.systems {
-            if !declared.has_reached_share && declared.handler.is_some() {
-                let share = fair_share(node, name);
-                declared.has_reached_share = share.is_some_and(|share| declared.view.served_count() >= share);
-            }
         }
     }
 }

@@ -20,10 +20,10 @@ use flip_core::internal::{NodeInput, is_shard_of};
 use flip_core::{HookAction, HookCall, Node, Time};
 use flip_runtime::driver::Driver;
 
+use super::Agent;
 use super::task::HandlerTask;
 use super::warm_ups::WarmUp;
-use super::{Agent, HandlerLimits};
-use crate::error::{Error, ErrorKind, HandlerError};
+use crate::error::{Error, ErrorKind, ErrorSource, HandlerError};
 use crate::lease::{HandlerEvent, HandlerReport};
 
 /// How many releases, and how many reports of handlers, are taken in one turn.
@@ -41,7 +41,7 @@ pub(crate) struct Release {
     item: ItemId,
     hook: u64,
     result: Result<(), HandlerError>,
-    must_finish: bool,
+    system: String,
 }
 
 impl Agent {
@@ -85,7 +85,8 @@ impl Agent {
             self.warm_ups.insert(item, WarmUp::new(limit, self.env.now()));
         }
 
-        let task = HandlerTask::spawn(&self.runtime, handler, &declared.view, name.clone(), grant);
+        let task =
+            HandlerTask::spawn(&self.runtime, &self.pause, handler, &declared.view, name.clone(), grant);
         self.handlers.insert(item, task);
         Ok(())
     }
@@ -98,13 +99,12 @@ impl Agent {
         let may_finish = call.reason != Reason::LeaseLost && !self.is_runtime_blocked();
         let Some(task) = self.handlers.get_mut(item) else { return HookProgress::Done(Ok(())) };
 
-        let declared = self.systems.get(&config.systems[call.item.system].name);
-        let HandlerLimits { grace, must_finish, .. } =
-            declared.map(|declared| declared.limits).unwrap_or_default();
+        let system = config.systems[call.item.system].name.clone();
+        let grace = self.systems.get(&system).and_then(|declared| declared.limits.grace);
         let ended = task.revoke(may_finish.then_some(grace.unwrap_or(call.timeout)));
 
         let hook = call.id;
-        self.releases.spawn(async move { Release { item, hook, result: ended.await, must_finish } });
+        self.releases.spawn(async move { Release { item, hook, result: ended.await, system } });
         HookProgress::Pending
     }
 
@@ -116,14 +116,18 @@ impl Agent {
 
         let mut unfinished = UnfinishedHandlers::default();
         let mut hook_results = Vec::new();
-        for Release { item, hook, result, must_finish } in releases {
+        for Release { item, hook, result, system } in releases {
             if let Err(error) = result {
                 let name = full_name(&driver.node, item);
                 unfinished.add(&name, &error);
-                // The local summary is only logged. The agent's own summary collects the failures
-                // that `leave` returns.
-                if must_finish && driver.node.is_leaving() {
-                    self.unfinished.add(&name, &error);
+                // The local summary is only logged. The others are returned by `leave` and `stop`.
+                if let Some(declared) = self.systems.get_mut(&system).filter(|it| it.limits.must_finish) {
+                    if driver.node.is_leaving() {
+                        self.unfinished.add(&name, &error);
+                    }
+                    if !declared.stop_replies.is_empty() {
+                        declared.unfinished.add(&name, &error);
+                    }
                 }
             }
 
@@ -170,10 +174,15 @@ impl Agent {
         }
     }
 
-    /// Completes the `alive` hooks of all handlers that are still warming up, when this member
-    /// leaves. The node takes no step for an item while its hook runs, so it could not revoke them.
-    pub(super) fn end_all_warm_ups(&mut self, driver: &mut Driver) {
-        let hooks = self.warm_ups.items().into_iter().filter_map(|item| self.warm_ups.finish(item));
+    /// Completes the `alive` hooks of the handlers that are still warming up, in one system or in
+    /// all. The node takes no step for an item while its hook runs, so it could not revoke them.
+    pub(super) fn end_warm_ups(&mut self, driver: &mut Driver, system: Option<&str>) {
+        let node = &driver.node;
+        let system_of = |item: ItemId| Some(node.model().systems[node.item_ref(item)?.system].name.as_str());
+        let mut items = self.warm_ups.items();
+        items.retain(|item| system.is_none() || system_of(*item) == system);
+
+        let hooks = items.into_iter().filter_map(|item| self.warm_ups.finish(item));
         let results = hooks.map(|hook| hook_done(hook, Ok(()))).collect();
         driver.deliver_batch(self, results);
     }
@@ -226,12 +235,16 @@ pub(super) struct UnfinishedHandlers {
     count: usize,
     /// Names the first one, and says why.
     example: Option<String>,
+    source: Option<ErrorSource>,
 }
 
 impl UnfinishedHandlers {
     fn add(&mut self, item: &str, error: &HandlerError) {
         self.count += 1;
-        self.example.get_or_insert_with(|| format!("the handler of {item} {error}"));
+        if self.example.is_none() {
+            self.example = Some(format!("the handler of {item} {error}"));
+            self.source = error.source();
+        }
     }
 
     pub(super) fn into_error(self) -> Option<Error> {
@@ -239,7 +252,7 @@ impl UnfinishedHandlers {
             (example, 1) => example,
             (example, count) => format!("{count} handlers have not finished; {example}"),
         };
-        Some(Error::new(ErrorKind::Unfinished, text))
+        Some(Error::new(ErrorKind::Unfinished, text).caused_by(self.source))
     }
 }
 

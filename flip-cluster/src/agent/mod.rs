@@ -13,6 +13,7 @@
 //! the system looks like a system of `flip run`: its items need a lease, and have no hooks of their
 //! own.
 
+mod declarations;
 mod handle;
 mod handlers;
 mod health;
@@ -40,7 +41,7 @@ use arc_swap::ArcSwap;
 use flip_core::event::Event;
 use flip_core::id::ItemId;
 use flip_core::internal::Model;
-use flip_core::internal::{CommandFailure, Effect, HostState, NodeInput, StateWrite};
+use flip_core::internal::{CommandFailure, Effect, NodeInput, StateWrite};
 use flip_core::{Command, Node, Time};
 use flip_runtime::driver::{CommandError, CommandReply, Driver};
 use flip_runtime::environment::{Environment, Host};
@@ -50,7 +51,7 @@ use flip_runtime::state::StoreCallback;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
-pub(crate) use self::handle::AgentHandle;
+pub(crate) use self::handle::{AgentHandle, AgentRef};
 use self::handlers::RunningHandlers;
 use self::hooks::{HookProgress, Release, UnfinishedHandlers, hook_done, item_id};
 use self::metrics::Metrics;
@@ -61,11 +62,12 @@ pub(crate) use self::systems::{DeclaredSystem, HandlerLimits, SystemView};
 pub(crate) use self::task::Handler;
 use self::warm_ups::WarmUps;
 use self::watchdog::Watchdog;
+use crate::error::Error;
 use crate::health::Health;
 use crate::lease::HandlerReport;
 use crate::member::Membership;
 use crate::message::{BROADCAST_TOPIC, Message};
-use crate::test::Instrumentation;
+use crate::test::{Instrumentation, PauseSwitch};
 
 /// An event that ends the wait of the event loop. Most are requests of the program, and the last
 /// four come from `Agent::wait` itself.
@@ -77,7 +79,20 @@ pub(crate) enum Request {
         vouches_for_seeds: bool,
         reply: oneshot::Sender<Result<String, CommandFailure>>,
     },
-    Declare(String, DeclaredSystem),
+    /// Adds a system, unless this process has it already.
+    Declare {
+        name: String,
+        system: DeclaredSystem,
+        other_versions: Vec<String>,
+        reply: Reply,
+    },
+    /// Withdraws the handler of the declaration with this view. The answer comes when no handler
+    /// runs.
+    Stop {
+        system: String,
+        view: Arc<SystemView>,
+        reply: Reply,
+    },
     Broadcast(Vec<u8>),
     WatchMembers(mpsc::Sender<()>),
     WatchMessages(mpsc::Sender<Message>),
@@ -91,6 +106,8 @@ pub(crate) enum Request {
     /// The program has dropped its last handle.
     Abort,
 }
+
+pub(crate) type Reply = oneshot::Sender<Result<(), Error>>;
 
 /// Tells streams that there is a new snapshot, and forgets those that were dropped.
 fn wake_streams(watchers: &mut Vec<mpsc::Sender<()>>) {
@@ -141,6 +158,8 @@ struct Agent {
     health: Arc<ArcSwap<Health>>,
     metrics: Metrics,
     instrumentation: Option<Arc<dyn Instrumentation>>,
+    /// Lets a test pause this member and its handlers.
+    pause: PauseSwitch,
 }
 
 impl Agent {
@@ -176,6 +195,7 @@ impl Agent {
             health: Arc::new(ArcSwap::from_pointee(Health::OUTSIDE)),
             metrics: Metrics::default(),
             instrumentation: settings.network.as_ref().and_then(|network| network.instrumentation.clone()),
+            pause: PauseSwitch::default(),
         }
     }
 
@@ -183,6 +203,7 @@ impl Agent {
     fn attach(&mut self, driver: &mut Driver) {
         self.env = Arc::clone(&driver.env);
         self.config = Some(Arc::clone(driver.node.model()));
+        self.report_systems(driver);
         self.report_unserved_systems(driver);
 
         for (key, value) in std::mem::take(&mut self.tags) {
@@ -206,7 +227,6 @@ impl Agent {
         self.health.store(Arc::new(Health::OUTSIDE));
         for system in self.systems.values_mut() {
             system.publish(OwnerSnapshot::default());
-            system.has_reached_share = false;
         }
     }
 
@@ -262,13 +282,11 @@ impl EffectHandler for Agent {
                 }
                 driver.force_quorum(self, reply);
             }
-            Request::Declare(name, system) => {
-                self.systems.insert(name, system);
-                let only_observes = self.systems.values().all(|system| system.handler.is_none());
-                driver.deliver(self, NodeInput::Host(HostState::OnlyObserves(only_observes)));
-                self.systems_changed = true;
-                self.snapshot.invalidate();
+            Request::Declare { name, system, other_versions, reply } => {
+                // The caller may be gone, and has then asked to stop the system.
+                let _ = reply.send(self.declare(driver, name, system, &other_versions));
             }
+            Request::Stop { system, view, reply } => self.stop(driver, &system, &view, reply),
             Request::Broadcast(data) => {
                 driver.deliver(self, NodeInput::SendMessage { to: None, topic: BROADCAST_TOPIC, data })
             }
@@ -293,7 +311,7 @@ impl EffectHandler for Agent {
             Request::Reported(report) => self.handle_reports(driver, report),
             Request::Leave => {
                 driver.begin_leave(self);
-                self.end_all_warm_ups(driver);
+                self.end_warm_ups(driver, None);
             }
             Request::Abort => driver.abort(),
         }
@@ -379,6 +397,7 @@ impl EffectHandler for Agent {
         self.note_isolation(node, voters);
         let next_snapshot = self.publish_changes(node, now);
         self.publish_health(node, voters);
+        self.answer_stops();
 
         for reply in self.config_readers.drain(..) {
             // The caller may be gone.

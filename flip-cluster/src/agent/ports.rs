@@ -13,7 +13,7 @@ use flip_runtime::net::udp::UdpPort;
 use tokio::net::TcpListener;
 
 use super::{Settings, standalone};
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, ErrorSource};
 
 /// How often a port that is in use is tried. Its previous user may just be stopping. And with port
 /// 0, the number that the kernel chose for TCP may be taken for UDP.
@@ -40,7 +40,8 @@ pub(super) async fn bind(settings: &Settings) -> Result<Endpoint, Error> {
     }
 
     let (port, listener) = bind_with_retries(bind).await.map_err(|error| {
-        Error::new(ErrorKind::Io, format!("cannot listen on {bind}: {error}; give `bind` another address"))
+        let text = format!("cannot listen on {bind}: {error}; give `bind` another address");
+        Error::new(ErrorKind::Io, text).caused_by(Some(ErrorSource::new(error)))
     })?;
     let bound = port.local_addr().map_err(Error::io)?;
     let env = Arc::new(Host { source: Some(bind.ip()) });

@@ -93,10 +93,7 @@ impl Agent {
             declared.publish(snapshot);
         }
 
-        // The same changes affect two more things: whether this member serves its share of each
-        // system, which it must before it is ready, and whether a system waits for members that run
-        // another version of that system.
-        self.note_shares(node);
+        // The same changes decide whether a system waits for another version of itself.
         self.log_waiting_versions(node);
     }
 

@@ -10,12 +10,12 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use flip_core::internal::ModelSystem;
-use flip_core::internal::shard_count;
+use flip_core::internal::{ModelSystem, SystemRole};
 use tokio::sync::{mpsc, watch};
 
+use super::hooks::UnfinishedHandlers;
 use super::task::Handler;
-use super::{OwnerSnapshot, wake_streams};
+use super::{OwnerSnapshot, Reply, wake_streams};
 use crate::lease::Grant;
 
 /// The state of a system that the agent writes, and the program reads.
@@ -31,10 +31,8 @@ impl SystemView {
         self.grants.read().unwrap_or_else(PoisonError::into_inner).get(item).cloned()
     }
 
-    /// Returns how many items this process serves.
-    pub(super) fn served_count(&self) -> usize {
-        let grants = self.grants.read().unwrap_or_else(PoisonError::into_inner);
-        grants.values().filter(|grant| grant.is_serving()).count()
+    pub(super) fn has_handlers(&self) -> bool {
+        !self.grants.read().unwrap_or_else(PoisonError::into_inner).is_empty()
     }
 
     pub(crate) fn insert_grant(&self, item: &str, grant: Arc<Grant>) {
@@ -57,15 +55,18 @@ pub(crate) struct HandlerLimits {
 
 /// The agent's state of one system.
 pub(crate) struct DeclaredSystem {
-    /// None if this process only observes the system.
+    pub(super) role: SystemRole,
+    /// True if an earlier declaration of this name was stopped.
+    pub(super) was_stopped: bool,
+    /// None unless this process serves the system.
     pub(super) handler: Option<Handler>,
     pub(super) limits: HandlerLimits,
     pub(super) view: Arc<SystemView>,
     /// None unless its items are shards.
     pub(super) shard_count: Option<usize>,
-    /// True once this member has served as many items as an even spread gives it. It is not ready
-    /// before that.
-    pub(super) has_reached_share: bool,
+    /// The calls of `stop` that wait for handlers, and the handlers that have not finished since.
+    pub(super) stop_replies: Vec<Reply>,
+    pub(super) unfinished: UnfinishedHandlers,
     /// True while the system gets no owners, because members still run another version of it
     /// (`SystemBuilder::replaces`).
     pub(super) waits_for_other_version: bool,
@@ -78,7 +79,10 @@ pub(crate) struct DeclaredSystem {
 impl DeclaredSystem {
     pub(crate) fn new(handler: Option<Handler>, limits: HandlerLimits, shard_count: Option<usize>) -> Self {
         Self {
-            has_reached_share: false,
+            role: if handler.is_some() { SystemRole::Serves } else { SystemRole::Observes },
+            was_stopped: false,
+            stop_replies: Vec::new(),
+            unfinished: UnfinishedHandlers::default(),
             waits_for_other_version: false,
             handler,
             limits,
@@ -105,7 +109,7 @@ impl DeclaredSystem {
     /// of the cluster.
     pub(super) fn shard_count_conflict(&self, system: &ModelSystem) -> Option<String> {
         let own = self.shard_count?;
-        let theirs = shard_count(system);
+        let theirs = system.shard_count();
         if own == theirs {
             return None;
         }

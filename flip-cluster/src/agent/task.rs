@@ -23,8 +23,9 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::timeout;
 
 use super::SystemView;
-use crate::error::HandlerError;
+use crate::error::{HandlerError, ReturnedError};
 use crate::lease::{Grant, HandlerEvent};
+use crate::test::PauseSwitch;
 
 /// The pause before a handler that has ended by itself is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -33,7 +34,7 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Calls a system's handler for the item of this name; `None` if the name does not parse.
 pub(crate) type Handler =
-    Arc<dyn Fn(&str, Arc<Grant>) -> Option<BoxFuture<'static, Result<(), String>>> + Send + Sync>;
+    Arc<dyn Fn(&str, Arc<Grant>) -> Option<BoxFuture<'static, Result<(), ReturnedError>>> + Send + Sync>;
 
 /// The task of one item. Dropping it ends the lease and the task.
 pub(crate) struct HandlerTask {
@@ -48,6 +49,7 @@ pub(crate) struct HandlerTask {
 impl HandlerTask {
     pub(crate) fn spawn(
         runtime: &tokio::runtime::Handle,
+        pause: &PauseSwitch,
         handler: Handler,
         view: &Arc<SystemView>,
         item: String,
@@ -56,7 +58,7 @@ impl HandlerTask {
         let grant = Arc::new(grant);
         view.insert_grant(&item, Arc::clone(&grant));
 
-        let task = runtime.spawn(run_until_revoked(handler, item.clone(), Arc::clone(&grant)));
+        let task = runtime.spawn(pause.control(run_until_revoked(handler, item.clone(), Arc::clone(&grant))));
         Self { view: Arc::clone(view), item, grant, abort: task.abort_handle(), task: Some(task) }
     }
 

@@ -99,9 +99,17 @@ impl Grant {
         until > self.env.now().as_nanos()
     }
 
+    pub(crate) fn is_ready(&self) -> bool {
+        self.is_ready.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn has_resigned(&self) -> bool {
+        self.has_resigned.load(Ordering::Acquire)
+    }
+
     /// Returns whether new requests may use the item.
     pub(crate) fn is_serving(&self) -> bool {
-        self.is_ready.load(Ordering::Acquire) && !self.is_revoked() && self.is_held()
+        self.is_ready() && !self.is_revoked() && self.is_held()
     }
 
     /// Returns whether this is the lease with that token, and has not been revoked.

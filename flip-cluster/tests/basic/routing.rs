@@ -115,7 +115,7 @@ async fn an_observer_routes_and_adds_items_but_gets_none() {
     for tenant in 1..=4 {
         assert_eq!(gateway.wait_for_owner(&tenant).await.unwrap(), all[1].me());
     }
-    assert!(all[0].health().is_ready);
+    until(secs(5), "the observer is ready", || all[0].health().is_ready).await;
 
     all[1].leave().await.unwrap();
     assert!(timeout(secs(60), gateway.wait_for_owner(&4)).await.is_err());

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flip::{Cluster, ErrorKind, Lease, Shard};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::health::samples;
 use crate::support::{Judge, Warnings, join_all, member, network, secs, until};
@@ -38,11 +38,19 @@ impl Tenures {
 }
 
 async fn declare_failing(cluster: &Cluster, count: u32) -> Tenures {
+    declare_failing_after(cluster, count, Duration::ZERO).await
+}
+
+async fn declare_failing_after(cluster: &Cluster, count: u32, delay: Duration) -> Tenures {
+    let breaks_at = Instant::now() + delay;
     let tenures = Tenures::default();
     let noted = tenures.clone();
     let handler = move |lease| {
         noted.note(&lease);
-        async { Err("the disk is gone") }
+        async move {
+            sleep_until(breaks_at).await;
+            Err("the disk is gone")
+        }
     };
     cluster.system("carts").shards(count).run(handler).await.unwrap();
     tenures
@@ -55,15 +63,32 @@ async fn the_items_of_a_failing_member_move_and_it_tries_ever_less_often() {
     judge.shards_on_all(&all[..3], 24).await;
     judge.until_even(24, 3).await;
 
-    let tenures = declare_failing(&all[3], 24).await;
-    until(secs(10), "it has given up", || all[3].health().failing == 6 && judge.served() == 24).await;
+    // It breaks only when it has its share, and goes on serving a singleton.
+    let _leader = all[3].singleton("billing", |lease| async move { lease.revoked().await }).await.unwrap();
+    let tenures = declare_failing_after(&all[3], 24, secs(30)).await;
+    until(secs(40), "it has given up", || all[3].health().failing == 6 && judge.served() == 24).await;
     assert!(warnings.contains(&format!("of carts/{} has failed: the disk is gone", tenures.shards()[0])));
     assert_eq!(samples(&all[3]).await[r#"flip_hook_failures_total{system="carts",action="alive"}"#], 18);
 
     sleep(secs(1500)).await;
     assert_eq!(tenures.shards().len(), 6, "it gets no other shards instead");
-    assert_eq!(tenures.pauses(tenures.shards()[0]), [32, 62, 122, 242, 482, 482]);
-    assert_eq!(judge.served(), 24);
+    assert_eq!(tenures.pauses(tenures.shards()[0])[1..], [62, 122, 242, 482, 482]);
+    assert!(judge.served() == 24 && all[3].health().is_ready);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_member_that_fails_tries_one_item_at_a_time_and_ever_less_often() {
+    let (net, judge) = (network(1), Judge::default());
+    let all = join_all((1..=4).map(|n| member(&net, n))).await;
+    judge.shards_on_all(&all[..3], 24).await;
+    until(secs(30), "three are ready", || all[..3].iter().all(|it| it.health().is_ready)).await;
+
+    let tenures = declare_failing(&all[3], 24).await;
+    sleep(secs(1700)).await;
+    let starts: Vec<_> = tenures.0.lock().unwrap().iter().map(|(.., at)| *at).collect();
+    let pauses: Vec<_> = starts.windows(2).map(|pair| (pair[1] - pair[0]).as_secs()).collect();
+    assert_eq!(pauses, [5, 10, 20, 40, 80, 160, 320, 480, 480]);
+    assert!(judge.served() == 24 && !all[3].health().is_ready);
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,10 +6,13 @@ mod handlers;
 mod health;
 mod members;
 mod one_cluster;
+mod rollouts;
+mod router;
 mod scale;
 mod seats;
 mod secrets;
 mod shards;
+mod stopping;
 #[path = "../support/mod.rs"]
 mod support;
 mod versions;

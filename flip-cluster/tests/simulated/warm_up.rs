@@ -35,7 +35,7 @@ async fn a_shard_has_no_owner_until_its_handler_is_ready() {
 
     let took = until(secs(31), "one has an owner", || carts.owner(&Shard(0)).is_some()).await;
     assert!(took >= secs(29), "{took:?}");
-    until(secs(1), "it is ready", || cluster.health().is_ready && cluster.health().starting == 0).await;
+    until(secs(3), "it is ready", || cluster.health().is_ready && cluster.health().starting == 0).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -14,6 +14,10 @@ use std::time::Duration;
 
 use crate::base::id::{CheckRef, ItemRef};
 
+/// The field `what` of an [`Event::Asked`] about a request to join.
+#[doc(hidden)]
+pub const JOIN_ACTION: &str = "join";
+
 /// Something that happened on this node. Servers and items are given by their positions in the
 /// config.
 #[derive(Clone, Debug, PartialEq, Eq)]

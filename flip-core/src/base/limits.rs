@@ -287,3 +287,6 @@ pub(crate) const MAX_PLAN_EVENTS: usize = 256;
 /// Largest cost of a plan with several events, in visits of an item. The node does nothing else
 /// meanwhile.
 pub(crate) const MAX_PLAN_COST: usize = 1_000_000;
+
+/// How long a program that embeds flip may take to declare a further system.
+pub(crate) const DECLARATION_PERIOD: Duration = Duration::from_secs(10);

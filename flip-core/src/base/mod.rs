@@ -7,6 +7,7 @@ pub(crate) mod fitness;
 pub(crate) mod hash;
 pub mod id;
 pub mod limits;
+pub(crate) mod member_stage;
 pub mod quorum;
 pub(crate) mod secret;
 pub(crate) mod shell;

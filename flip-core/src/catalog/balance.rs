@@ -8,28 +8,26 @@
 //! 1. If the loads differ by more than one, or an item is away from its home, each item gets its
 //!    present server as its home. So a member keeps the items that it took over from a member that
 //!    is gone. Then as few items as possible get another home, until the loads are even or the
-//!    round has reached its size limit (`even_out`).
+//!    round has reached its size limit (`even_out`). A new member gets one item, and more as it
+//!    serves them (`room`).
 //! 2. In a system with fewer items than members, the items that no server has held yet go to the
 //!    members with the fewest items of all systems (`spread_never_held`).
 //! 3. Every home that differs from the stored home is returned.
 //!
 //! A home grants no right to hold an item, so a wrong round costs moves, but never safety.
 
+mod even_out;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::entry::{CatalogKey, HomeKey};
-use super::homes::{SystemChange, rehome};
 use super::store::Catalog;
 use crate::base::id::ItemRef;
 use crate::base::limits;
+use crate::base::member_stage::MemberStage;
+use crate::base::time::Time;
 use crate::config::{Failback, ItemProperty, Model, ModelSystem, SystemKind};
 use crate::placement::{self, Homes};
-
-/// The limit of moves in one round is `max(items / ROUNDS_FOR_ALL_ITEMS, MIN_ROUND_SIZE)`. If
-/// handlers have to warm up, the minimum does not apply, because each move leaves an item unserved
-/// for a while.
-const MIN_ROUND_SIZE: usize = 64;
-const ROUNDS_FOR_ALL_ITEMS: usize = 10;
 
 /// A node's view of the cluster, from which it plans a round.
 pub(crate) trait BalanceSource {
@@ -43,9 +41,24 @@ pub(crate) trait BalanceSource {
     fn former_home(&self, at: ItemRef) -> Option<usize>;
     /// Returns whether no server has had an item yet, so that another home moves nothing.
     fn was_never_held(&self, at: ItemRef) -> bool;
-    /// Returns whether some handler has to warm up before it serves an item, so that an item that
-    /// moves may be unserved for long.
-    fn has_warm_ups(&self) -> bool;
+    /// Returns since when its server has had an item; none if no server has it now.
+    fn held_since(&self, at: ItemRef) -> Option<Time>;
+    /// Returns whether a server has given up an item, because its handler has failed there.
+    fn has_failed(&self, at: ItemRef) -> bool;
+    fn stage(&self, server: usize) -> MemberStage;
+    /// Returns whether a server fails an item that another one may be able to serve.
+    fn is_suspect(&self, server: usize) -> bool;
+    fn pace(&self) -> Pace;
+}
+
+/// How many items a round may take from their holders.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pace {
+    /// None, because earlier moves are under way.
+    Halted,
+    /// Few, because handlers have to warm up, and each move leaves an item unserved for a while.
+    Slow,
+    Fast,
 }
 
 /// Returns whether the new members of a system get their items by rounds. In other systems, the
@@ -106,6 +119,15 @@ fn assigned_loads(config: &Model, source: &impl BalanceSource) -> Vec<usize> {
 pub(crate) fn may_need_round(config: &Model, catalog: &Catalog, source: &impl BalanceSource) -> bool {
     rounds(config, catalog, source).any(|round| round.needs_evening_out())
         || !next_round(config, catalog, source).is_empty()
+}
+
+/// Returns whether an item would go back to its home if that server returned.
+pub(crate) fn has_items_away_from_home(
+    config: &Model,
+    catalog: &Catalog,
+    source: &impl BalanceSource,
+) -> bool {
+    rounds(config, catalog, source).any(|round| round.has_items_away_from_home())
 }
 
 /// Returns the round of each system that has a member to give items to.
@@ -217,56 +239,6 @@ impl<S: BalanceSource> Round<'_, S> {
         !self.catalog.is_chosen_home(&system.name, &spec.name, home)
     }
 
-    /// Gives the items the homes that even out the loads, as far as one round may move them.
-    fn even_out(&mut self) {
-        let count = self.item_count();
-        let assignees: Vec<_> = (0..count).map(|item| self.source.assignee(self.item_ref(item))).collect();
-        let fixed: Vec<_> = (0..count)
-            .map(|item| (!self.may_move(item)).then(|| assignees[item].unwrap_or(self.home(item))))
-            .collect();
-
-        // A member that returns gets its former items back, because it may still have data of them.
-        let before = (0..count)
-            .map(|item| {
-                let former_home = self.source.former_home(self.item_ref(item));
-                former_home.filter(|home| self.source.is_available(*home)).or(assignees[item])
-            })
-            .collect();
-
-        // No item is really removed. `rehome` allows one balancing move for each removed item, so
-        // `removed: count` lets it make as many moves as it needs.
-        let change = SystemChange {
-            members: self.members.clone(),
-            before,
-            fixed,
-            removed: count,
-            ..SystemChange::default()
-        };
-        let share = count.div_ceil(ROUNDS_FOR_ALL_ITEMS);
-        let mut moves_left = if self.source.has_warm_ups() { share } else { share.max(MIN_ROUND_SIZE) };
-
-        for (item, target) in rehome(&change).into_iter().enumerate() {
-            if change.fixed[item].is_some() {
-                continue;
-            }
-
-            // Only the move of an item that some server has held counts against the limit. Once the
-            // limit is reached, such an item gets its present server as its home.
-            let was_held = !self.source.was_never_held(self.item_ref(item));
-            let home = match assignees[item].filter(|assignee| was_held && *assignee != target) {
-                Some(assignee) if moves_left == 0 => assignee,
-                Some(_) => {
-                    moves_left -= 1;
-                    target
-                }
-                None => target,
-            };
-            if home != self.home(item) {
-                self.new_homes.insert(item, home);
-            }
-        }
-    }
-
     /// Gives the items that nobody has served yet to the members with the fewest items of all
     /// systems.
     fn spread_never_held(&mut self, total_loads: &mut [usize]) {
@@ -283,7 +255,8 @@ impl<S: BalanceSource> Round<'_, S> {
                 continue;
             }
 
-            let without_item = self.members.iter().copied().filter(|member| loads[*member] == 0);
+            let is_candidate = |member: &usize| loads[*member] == 0 && !self.source.is_suspect(*member);
+            let without_item = self.members.iter().copied().filter(is_candidate);
             let Some(target) = without_item.min_by_key(|member| total_loads[*member]) else { return };
             if total_loads[target] + 1 < total_loads[home] {
                 for counts in [&mut loads[..], &mut *total_loads] {
@@ -367,10 +340,28 @@ pub(crate) mod tests {
         config: Arc<Model>,
         unavailable: Vec<usize>,
         is_served: bool,
+        /// The stage of the last server.
+        last_stage: MemberStage,
     }
 
     impl BalanceSource for Cluster {
-        fn has_warm_ups(&self) -> bool {
+        fn pace(&self) -> Pace {
+            Pace::Fast
+        }
+
+        fn held_since(&self, _: ItemRef) -> Option<Time> {
+            self.is_served.then_some(Time::ZERO)
+        }
+
+        fn has_failed(&self, _: ItemRef) -> bool {
+            false
+        }
+
+        fn stage(&self, server: usize) -> MemberStage {
+            if server + 1 == self.config.servers.len() { self.last_stage } else { MemberStage::Established }
+        }
+
+        fn is_suspect(&self, _: usize) -> bool {
             false
         }
 
@@ -400,7 +391,8 @@ pub(crate) mod tests {
         fn new(members: usize, systems: &[(&str, usize, &str)]) -> Self {
             let (catalog, local) = library_catalog(members, systems);
             let config = ComposedModel::new(&catalog, &local).expect("a config").config().clone();
-            Self { catalog, local, config, unavailable: Vec::new(), is_served: false }
+            let last_stage = MemberStage::Established;
+            Self { catalog, local, config, unavailable: Vec::new(), is_served: false, last_stage }
         }
 
         fn places(&self) -> Vec<usize> {
@@ -455,6 +447,33 @@ pub(crate) mod tests {
         cluster.unavailable.clear();
         assert_eq!(cluster.settle(), [64, 64, 64, 8]);
         assert_eq!(cluster.loads(), [100; 4]);
+    }
+
+    #[test]
+    fn a_newcomer_gets_one_item_and_more_as_it_proves_itself() {
+        let mut cluster = half_started(&[("carts", 160, "auto")]);
+        cluster.unavailable.clear();
+
+        for (stage, expected) in [(MemberStage::Probation, 1), (MemberStage::AwaitingHandover, 1)] {
+            cluster.last_stage = stage;
+            cluster.settle();
+            assert_eq!(cluster.loads(), [53, 53, 53, expected], "{stage:?}");
+        }
+
+        cluster.last_stage = MemberStage::Newcomer;
+        assert_eq!(cluster.settle(), [7, 32]);
+        assert_eq!(cluster.loads(), [40; 4]);
+    }
+
+    #[test]
+    fn items_that_nobody_has_held_wait_for_no_proof() {
+        let mut cluster = half_started(&[("carts", 160, "auto")]);
+        cluster.unavailable.clear();
+        cluster.is_served = false;
+        cluster.last_stage = MemberStage::Probation;
+
+        assert_eq!(cluster.settle(), [80]);
+        assert_eq!(cluster.loads(), [40; 4]);
     }
 
     #[test]

@@ -131,8 +131,8 @@ impl Model {
         self.holding(self.systems.iter().map(ModelSystem::to_system).collect())
     }
 
-    /// Like [`Self::to_config`], but takes the unchanged items out of `spare`, which is the released
-    /// form of the model `before`.
+    /// Like [`Self::to_config`], but takes the unchanged items out of `spare`, which is the
+    /// released form of the model `before`.
     #[doc(hidden)]
     #[must_use]
     pub fn to_config_reusing(&self, before: &Self, mut spare: Config) -> Config {
@@ -154,6 +154,18 @@ impl Model {
 }
 
 impl ModelSystem {
+    /// Returns the cluster's number of shards of a program's system.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn shard_count(&self) -> usize {
+        // A system from an older release has only its items.
+        self.stored_shard_count().unwrap_or_else(|| self.items.named_len())
+    }
+
+    pub(crate) fn stored_shard_count(&self) -> Option<usize> {
+        usize::try_from(self.config.get(super::SHARD_COUNT)?.as_u64()?).ok()
+    }
+
     /// Returns whether the system or one of its items has a health check.
     pub(crate) fn has_checks(&self) -> bool {
         !self.checks.is_empty() || self.items.has_any(ItemProperty::Checked)

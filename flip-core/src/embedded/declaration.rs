@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use serde_json::{Map, json};
 
-use super::{is_shard_of, item_names, stored_shard_count};
+use super::{is_shard_of, item_names};
 use crate::base::id::ItemId;
 use crate::catalog::Edit;
 use crate::config::{EMBEDDED, Model, ModelSystem, REPLACES, RUN_HANDLERS, SHARD_COUNT};
@@ -134,7 +134,7 @@ impl Declaration<'_> {
 
         // The stored number of shards is preferred to the list of items, which may not be written
         // yet.
-        let stored_count = self.existing_system(config).and_then(stored_shard_count);
+        let stored_count = self.existing_system(config).and_then(ModelSystem::stored_shard_count);
         if self.kind == DeclarationKind::Shards
             && let Some(count) = stored_count
         {

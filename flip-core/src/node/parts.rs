@@ -149,6 +149,10 @@ impl NodeParts {
             // The rest are findings of the systems (the handlers of items) about this host.
             NodeInput::Observed { item, present } => items.on_observed(base, item, present),
             NodeInput::Usable { item, trouble } => items.on_link_report(base, item, trouble),
+            NodeInput::Declares(systems) => {
+                items.on_program_systems(base, systems);
+                replica.end_participation(base);
+            }
             NodeInput::Serves { system, fault } => items.on_system_report(base, system, fault),
             NodeInput::Preflight { item, result } => items.on_preflight(base, item, result),
             NodeInput::Preparing { item, runs } => {
@@ -234,7 +238,6 @@ impl NodeParts {
         let LowerLayers { cx, gossip, leases, .. } = &mut self.base;
         match state {
             HostState::Fenced(is_fenced) => leases.set_fenced(cx, is_fenced),
-            HostState::OnlyObserves(only_observes) => cx.only_observes = only_observes,
             HostState::LeaseStored(is_stored) => leases.set_persistent(is_stored),
             HostState::RunningCommands(commands) => leases.commands = commands,
             HostState::DrainingConnections(draining) => gossip.set_draining_connections(cx, draining),

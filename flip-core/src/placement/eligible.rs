@@ -23,6 +23,7 @@ use std::time::Duration;
 pub use self::by_health::ItemEligibility;
 use crate::base::fitness::Fitness;
 use crate::base::id::{ItemId, ItemRef};
+use crate::base::member_stage::MemberStage;
 use crate::base::time::Time;
 use crate::config::{ItemProperty, Model, ModelItem, SystemKind, WhenAllFail};
 use crate::placement::placed::sorted_items;
@@ -37,6 +38,7 @@ pub(crate) trait EligibilitySource {
     fn hold_down_end(&self, server: usize) -> Option<Time>;
     /// Returns whether a server is drained, and could hold items otherwise.
     fn is_drained_but_otherwise_ready(&self, server: usize) -> bool;
+    fn stage(&self, server: usize) -> MemberStage;
     /// Returns whether a server may be unfit for an item that has no health checks.
     fn is_any_unfit(&self) -> bool;
     /// Returns the item's fitness on a server, by its checks and its link.
@@ -129,9 +131,10 @@ impl<'a, S: EligibilitySource> SystemRules<'a, S> {
             members.retain(|server| self.ready[*server]);
         }
 
+        let stage = &|server| self.cluster.stage(server);
         let task = match self.items_in_doubt(&homes) {
-            Some(examined) => Task { config, system, members: &members, homes, examined },
-            None => Task::for_all_items(config, system, &members, homes),
+            Some(examined) => Task { config, system, members: &members, stage, homes, examined },
+            None => Task { stage, ..Task::for_all_items(config, system, &members, homes) },
         };
 
         let may_hold = |server: usize, item: usize| self.may_hold(server, item);

@@ -1,6 +1,6 @@
 //! Chooses a server for an item that cannot be on a preferred server, for example after a failure.
-//! The server with the fewest items wins, then the one with the lowest priority number. Remaining
-//! ties are decided by rendezvous hashing, so that every node makes the same choice.
+//! `Rank` orders the servers. Remaining ties are decided by rendezvous hashing, so that every node
+//! makes the same choice.
 //!
 //! Servers are given by their positions in the config, and a *load* is a number of items.
 
@@ -8,13 +8,24 @@ use std::collections::BTreeMap;
 
 use crate::base::hash::mix_u64;
 use crate::base::id::{ItemId, ShortId};
+use crate::base::member_stage::MemberStage;
 use crate::config::Model;
 
 /// Servers grouped by their load, so that an item finds its server without a search through all of
 /// them.
 pub(super) struct ServersByLoad {
-    /// The key is the load and the priority.
-    buckets: BTreeMap<(usize, u64), Vec<Candidate>>,
+    buckets: BTreeMap<Rank, Vec<Candidate>>,
+}
+
+/// The server with the lowest rank gets the next item.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// Its handlers may all fail.
+    is_on_probation: bool,
+    load: usize,
+    priority: u64,
+    /// A rolling update may stop it next, and the item would move again.
+    may_be_replaced: bool,
 }
 
 struct Candidate {
@@ -25,12 +36,24 @@ struct Candidate {
 
 impl ServersByLoad {
     /// Groups the servers `members`. `load` has an entry for each server of the config.
-    pub(super) fn new(config: &Model, members: &[usize], load: &[usize]) -> Self {
+    pub(super) fn new(
+        config: &Model,
+        members: &[usize],
+        load: &[usize],
+        stage: impl Fn(usize) -> MemberStage,
+    ) -> Self {
         let mut buckets: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for index in members {
             let server = &config.servers[*index];
             let candidate = Candidate { server: *index, short_id: server.short };
-            buckets.entry((load[*index], server.priority)).or_default().push(candidate);
+            let stage = stage(*index);
+            let rank = Rank {
+                is_on_probation: stage == MemberStage::Probation,
+                load: load[*index],
+                priority: server.priority,
+                may_be_replaced: !stage.is_successor(),
+            };
+            buckets.entry(rank).or_default().push(candidate);
         }
         Self { buckets }
     }
@@ -42,16 +65,16 @@ impl ServersByLoad {
         eligible: impl Fn(usize) -> bool,
     ) -> Option<usize> {
         let mut buckets = self.buckets.iter();
-        let ((load, priority), at) =
+        let (rank, at) =
             buckets.find_map(|(key, servers)| Some((*key, rendezvous_winner(id, servers, &eligible)?)))?;
 
-        let servers = self.buckets.get_mut(&(load, priority))?;
+        let servers = self.buckets.get_mut(&rank)?;
         let winner = servers.swap_remove(at);
         let server = winner.server;
         if servers.is_empty() {
-            self.buckets.remove(&(load, priority));
+            self.buckets.remove(&rank);
         }
-        self.buckets.entry((load + 1, priority)).or_default().push(winner);
+        self.buckets.entry(Rank { load: rank.load + 1, ..rank }).or_default().push(winner);
         Some(server)
     }
 }

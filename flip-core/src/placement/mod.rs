@@ -33,6 +33,7 @@ use self::anti_affinity::AntiAffinity;
 use self::least_loaded::ServersByLoad;
 pub use crate::aliases::placement::*;
 use crate::base::id::ItemRef;
+use crate::base::member_stage::MemberStage;
 use crate::config::{Check, Config, ItemProperty, ItemStore, Model, ModelItem, SystemKind};
 pub(crate) use crate::placement::anti_affinity::conflicts_of;
 pub(crate) use crate::placement::home_assignment::{Homes, is_unconstrained};
@@ -52,6 +53,8 @@ struct Task<'a> {
     system: usize,
     /// The servers of the system. It may lack those that are eligible for nothing.
     members: &'a [usize],
+    /// Returns the stage of a server, which matters only for orphans.
+    stage: &'a dyn Fn(usize) -> MemberStage,
     homes: Homes,
     /// The items to place, ascending. All others are known to be at home, and count only for the
     /// loads. If any item has constraints, these are all items.
@@ -62,7 +65,7 @@ impl<'a> Task<'a> {
     fn for_all_items(config: &'a Model, system: usize, members: &'a [usize], homes: Homes) -> Self {
         // A retired item is placed nowhere.
         let examined = (0..config.systems[system].items.named_len()).collect();
-        Self { config, system, members, homes, examined }
+        Self { config, system, members, stage: &|_| MemberStage::Established, homes, examined }
     }
 
     /// Returns for each server the number of items that are at home there, and are not examined.
@@ -91,7 +94,7 @@ struct Assignment {
 
 /// Places the examined items. `eligible(server, item)` tells whether a server may hold an item now.
 fn assign_items(task: &Task<'_>, eligible: impl Fn(usize, usize) -> bool) -> Assignment {
-    let Task { config, system, members, ref homes, ref examined } = *task;
+    let Task { config, system, members, stage, ref homes, ref examined } = *task;
     let spec = &config.systems[system];
     let may_hold = |server: usize, item: usize| spec.items[item].may_be_on(server) && eligible(server, item);
 
@@ -120,7 +123,7 @@ fn assign_items(task: &Task<'_>, eligible: impl Fn(usize, usize) -> bool) -> Ass
     }
 
     // The items that are left go to the least loaded servers.
-    let mut servers_by_load = ServersByLoad::new(config, members, &load);
+    let mut servers_by_load = ServersByLoad::new(config, members, &load, stage);
     for &index in &orphans {
         let item = examined[index];
         let id = spec.items[item].id;

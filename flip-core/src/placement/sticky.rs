@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 
 use smallvec::smallvec;
 
+use crate::base::member_stage::MemberStage;
 use crate::placement::anti_affinity::AntiAffinity;
 use crate::placement::{Assignment, HolderList, Task, assign_items};
 
@@ -46,11 +47,13 @@ pub(super) fn assign_sticky(
     let Task { config, system, ref examined, .. } = *task;
     let items = &config.systems[system].items;
     let anti_affinity = AntiAffinity::new(items);
-    // A server that may hold nothing must not make the loads look uneven. The items that are not
-    // examined are all eligible alike, so the first of them stands for the others.
+    // A server that may hold nothing, or is on probation, must not make the loads look uneven. The
+    // items that are not examined are all eligible alike, so the first of them stands for the
+    // others.
     let other = (0..items.named_len()).find(|item| examined.get(*item) != Some(item));
     let mut members = task.members.to_vec();
     members.retain(|server| other.iter().chain(examined).any(|item| eligible(*server, *item)));
+    members.retain(|server| (task.stage)(*server) != MemberStage::Probation);
 
     let mut load = task.base_loads();
     for server in placed.iter().flatten() {

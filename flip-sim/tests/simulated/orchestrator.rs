@@ -198,9 +198,17 @@ fn seeds_that_have_failed_keep_all_promises() {
 #[test]
 fn seeds_with_all_kinds_that_have_failed_keep_all_promises() {
     for seed in [2_000_264, 2_000_354, 2_000_450, 2_003_114, 2_004_546, 2_006_338] {
-        let outcome = OrchestratorCase::draw(seed, &[]).run(false);
+        let outcome = OrchestratorCase::draw(seed, &[Disruption::BadRelease]).run(false);
         assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
     }
+}
+
+/// The copy of a voter flaps beside its original, and is all that remains.
+#[test]
+fn a_member_that_has_flapped_is_ready_after_its_hold_down() {
+    let outcome = OrchestratorCase::draw(3_002_578, &[]).run(false);
+    assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
+    assert!(outcome.excuses.iter().any(|excuse| excuse.contains("hold-down")), "{:?}", outcome.excuses);
 }
 
 /// These have mixed up a verdict, the facts of two members, and the files of two bootstraps.

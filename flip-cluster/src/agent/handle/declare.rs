@@ -7,27 +7,24 @@
 //! All members usually declare the same system at the same time. For a large system they take
 //! turns, so that one member writes the items, and the others find them there.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::Command;
 use flip_core::catalog::Edit;
-use flip_core::internal::Model;
 use flip_core::internal::{Declaration, EditScope, ItemTurn, MEMBER_FACT, format_warm_up};
 use flip_runtime::driver::CommandError;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::AgentHandle;
-use crate::agent::{DeclaredSystem, Request};
+use crate::agent::{DeclaredSystem, Request, SystemView};
 use crate::error::{Error, ErrorKind};
 
-/// The systems that this process has declared, by name.
+/// What this process has written for its declarations.
 #[derive(Default)]
 pub(super) struct Declarations {
-    /// The systems whose declaration is complete.
-    done: BTreeSet<String>,
-    /// The systems for which this process has a handler, and which it does not only observe.
-    served: BTreeSet<String>,
     /// The systems whose edits may not have reached a majority. This member's own config may show
     /// such edits, so nothing would seem to be missing. The scope says what to write again.
     unconfirmed: BTreeMap<String, EditScope>,
@@ -36,20 +33,20 @@ pub(super) struct Declarations {
     longest_warm_up: Option<Duration>,
 }
 
-impl Declarations {
-    /// Records that this process runs a system, unless it runs another version of it.
-    fn mark_served(&mut self, declaration: &Declaration<'_>, config: &Model) -> Result<(), Error> {
-        let name = declaration.name;
-        let versions = declaration.other_versions(config);
-        if let Some(other) = versions.iter().find(|other| self.served.contains(**other)) {
-            return Err(Error::invalid(format!(
-                "this process cannot run both {name} and {other}, because one replaces the other; \
-                 `observe` the old one"
-            )));
-        }
+/// Stops a system whose declaration fails, or is dropped by the program.
+struct StopUnlessDone<'a> {
+    agent: &'a AgentHandle,
+    name: &'a str,
+    /// None once the declaration is complete.
+    view: Option<Arc<SystemView>>,
+}
 
-        self.served.insert(name.to_owned());
-        Ok(())
+impl Drop for StopUnlessDone<'_> {
+    fn drop(&mut self) {
+        if let Some(view) = self.view.take() {
+            let (reply, _) = oneshot::channel();
+            self.agent.send(Request::Stop { system: self.name.to_owned(), view, reply });
+        }
     }
 }
 
@@ -70,30 +67,36 @@ impl AgentHandle {
     ) -> Result<(), Error> {
         let name = declaration.name;
         let mut declarations = self.declarations.lock().await;
-        if declarations.done.contains(name) {
-            return Err(Error::invalid(format!("this process has declared the system {name} already")));
-        }
 
         // A declaration that contradicts the cluster must not get items.
         let config = self.config().await?;
         declaration.check(&config).map_err(Error::of_conflict)?;
-
-        // Without a handler, this process only observes the system. It gets none of the items, so
-        // it makes no edits.
-        let is_observer = system.handler.is_none();
-        if !is_observer {
-            declarations.mark_served(declaration, &config)?;
-        }
+        let other_versions = declaration.other_versions(&config).into_iter().map(str::to_owned).collect();
         drop(config);
 
-        let warm_up = system.limits.warm_up;
-        self.send(Request::Declare(name.to_owned(), system));
+        let (is_observer, warm_up) = (system.handler.is_none(), system.limits.warm_up);
+        let mut guard = StopUnlessDone { agent: self, name, view: Some(Arc::clone(&system.view)) };
+        let (reply, response) = oneshot::channel();
+        self.send(Request::Declare { name: name.to_owned(), system, other_versions, reply });
+        response.await.map_err(|_| Error::stopped())??;
 
+        // An observer gets none of the items, so it makes no edits.
         if is_observer {
-            declarations.done.insert(name.to_owned());
-            return self.wait_for_snapshot().await;
+            self.wait_for_snapshot().await?;
+        } else {
+            self.write_system(&mut declarations, declaration, warm_up).await?;
         }
+        guard.view = None;
+        Ok(())
+    }
 
+    /// Makes this member a candidate for the items of a system, and creates that if necessary.
+    async fn write_system(
+        &self,
+        declarations: &mut Declarations,
+        declaration: &Declaration<'_>,
+        warm_up: Option<Duration>,
+    ) -> Result<(), Error> {
         // The voters have to know of a longer warm-up before they give this member items.
         if warm_up > declarations.longest_warm_up {
             let fact = Command::SetFact { key: MEMBER_FACT.into(), value: Some(format_warm_up(warm_up)) };
@@ -105,13 +108,10 @@ impl AgentHandle {
         // write all items at once. First come the system and this member's entry, then the items.
         if declaration.needs_turns(&*self.config().await?) {
             self.wait_for_turn_to_write_system(declaration).await?;
-            self.write_declaration(&mut declarations, declaration, Part::WithoutItems).await?;
+            self.write_declaration(declarations, declaration, Part::WithoutItems).await?;
             self.wait_for_turn_to_write_items(declaration).await?;
         }
-        self.write_declaration(&mut declarations, declaration, Part::All).await?;
-
-        declarations.done.insert(name.to_owned());
-        Ok(())
+        self.write_declaration(declarations, declaration, Part::All).await
     }
 
     /// Waits until the system exists, or it is this member's turn to write it.

@@ -46,6 +46,10 @@ impl OwnerSnapshot {
         self.owner_at(self.system.items.position_of(id)?).cloned()
     }
 
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+        self.system.items.iter().take(self.system.items.named_len()).map(|item| item.name.as_str())
+    }
+
     /// Returns the owner of the item whose name is this number.
     pub(crate) fn of_number(&self, number: u32) -> Option<Member> {
         if (number as usize) < self.system.numbered_len {

@@ -21,7 +21,7 @@ use crate::base::id::{ItemId, ItemRef, ServerHash, ShortId};
 use crate::base::limits;
 use crate::base::time::{Time, millis};
 use crate::config::{Config, IsolationPolicy, Model, ReleaseMechanism};
-use crate::interface::{CommandFailure, Effect, NodeOutput};
+use crate::interface::{CommandFailure, Effect, NodeOutput, ProgramSystems};
 use crate::node::channel::Channel;
 use crate::node::channel::config_hashes::ContentHashes;
 use crate::node::channel::history::OperatorHistory;
@@ -61,8 +61,8 @@ pub(crate) struct Ctx {
     pub(crate) is_federation: bool,
     /// True in a member of the library that has no state dir.
     pub(crate) is_stateless: bool,
-    /// True in a member of the library that has declared systems, and has a handler for none.
-    pub(crate) only_observes: bool,
+    /// The systems that a member of the library has declared; none in a daemon.
+    pub(crate) program_systems: ProgramSystems,
     /// True if no other server can exist, so that there is nobody to wait for after the start.
     pub(crate) is_standalone: bool,
     /// The generation of this node: its incarnation number, which grows at each start and whenever
@@ -130,7 +130,7 @@ impl Ctx {
             has_health_checks: false,
             is_federation: false,
             is_stateless: false,
-            only_observes: false,
+            program_systems: ProgramSystems::default(),
             is_standalone: false,
             facts_seq: 0,
             config,

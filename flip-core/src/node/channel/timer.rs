@@ -96,6 +96,8 @@ pub(crate) enum NodeTimer {
     Balance,
     /// Look whether a system still has to wait for another version of itself to release its items.
     Versions,
+    /// Look whether this member of the library has proved itself, or has become ready.
+    Probation,
     /// The next step of the agreement on the voters.
     Voters,
 }
@@ -146,6 +148,7 @@ impl NodeTimer {
             | Self::OverdueRenewals
             | Self::Balance
             | Self::Versions
+            | Self::Probation
             | Self::Voters => self,
         })
     }

@@ -30,6 +30,8 @@ use crate::wire::voters::AGREEMENT_VERSION;
 /// How long an item of a new system waits for a voter to write its home to the catalog. It is
 /// longer than the first voters may take for that.
 const FIRST_HOME_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long it waits for members that may be about to declare the system too.
+const GATHERING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why this node does not yet acquire an item that is assigned to it. Each `usize` is a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +71,9 @@ impl Items {
         at: ItemRef,
         now: Time,
     ) -> Option<AcquireBlocker> {
-        if let Some(blocker) = self.first_home_blocker(base, at, now) {
+        if let Some(blocker) =
+            self.first_home_blocker(base, at, now).or_else(|| self.gathering_blocker(base, at, now))
+        {
             return Some(blocker);
         }
 
@@ -107,6 +111,26 @@ impl Items {
 
         let will_get_home = awaits_home && base.cx.config.frozen.is_none() && base.expects_balancer();
         will_get_home.then_some(AcquireBlocker::FirstHome { deadline })
+    }
+
+    /// Blocks the items of a new system for a moment while its members are still coming. The first
+    /// one to declare it would load all items, and may lack the memory for them.
+    fn gathering_blocker(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<AcquireBlocker> {
+        let LowerLayers { cx, members, .. } = base;
+        let slot = self.table.slot(at);
+        let deadline = slot.known_since + GATHERING_TIMEOUT;
+        let is_new = now < deadline && slot.last_holder.is_none() && self.probation.is_unproven();
+        if !is_new || cx.config.systems[at.system].items.len() == 1 {
+            return None;
+        }
+
+        // The homes follow a moment after a member's declaration.
+        let loads = self.table.placement(at.system).homes().loads();
+        let is_expected = |server: usize| {
+            let lacks_homes = loads[server] + 1 < loads[cx.config.me];
+            !members.is_gone(server) && (lacks_homes || !cx.config.takes_part(server, at.system))
+        };
+        cx.others().any(is_expected).then_some(AcquireBlocker::FirstHome { deadline })
     }
 
     /// Blocks an item without a lease while another server has it, or may have it.

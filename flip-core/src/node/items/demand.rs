@@ -3,7 +3,8 @@
 //!
 //! This is the only place that ranks the reasons. The first one that applies counts:
 //!
-//! 1. The config has removed or redefined the item, or has removed this server.
+//! 1. The config has removed or redefined the item, or has removed this server. Or the program
+//!    that embeds flip has stopped its system.
 //! 2. This node shuts down.
 //! 3. A host has the item outside of flip, or this host has lost its own cluster address.
 //! 4. The item's link or check fails here, and its successor has yet to take it.

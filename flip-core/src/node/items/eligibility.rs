@@ -7,6 +7,7 @@
 use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
 use crate::base::id::{ItemId, ItemRef};
+use crate::base::member_stage::MemberStage;
 use crate::base::time::Time;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -63,6 +64,10 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
         let is_inactive_or_leaving =
             gossip.is_inactive(members, server) || gossip.is_departing(cx, members, server);
         self.usable[server] && gossip.is_drained(cx, server) && !is_inactive_or_leaving
+    }
+
+    fn stage(&self, server: usize) -> MemberStage {
+        self.items.stage_of(self.base, server)
     }
 
     fn is_any_unfit(&self) -> bool {

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
 use crate::base::id::{ItemId, ItemRef};
+use crate::base::member_stage::MemberStage;
 use crate::config::SystemKind;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -31,8 +32,14 @@ impl Items {
     /// Returns the fitness of each item for which this node is not fit, to be published. The single
     /// [checks](check_ids) that fail are listed too, under ids of their own, so that placement can
     /// compare servers on all of which the item is unhealthy. So are the kinds of the faults
-    /// (`faults.rs`).
+    /// (`faults.rs`), and the stage of a member of the library.
     pub(crate) fn unfit(&self, base: &LowerLayers) -> BTreeMap<ItemId, Fitness> {
+        let mut unfit = self.unfit_items(base);
+        unfit.extend(self.stage_of(base, base.cx.config.me).marker().map(|it| (it, Fitness::Unproven)));
+        unfit
+    }
+
+    fn unfit_items(&self, base: &LowerLayers) -> BTreeMap<ItemId, Fitness> {
         let mut unfit = self.health.unfit(&base.cx);
         for at in self.links.affected_items(&base.cx.config) {
             unfit.insert(base.cx.item_id(at), self.own_fitness(at));
@@ -56,9 +63,10 @@ impl Items {
     /// Returns whether any server may be unfit for any item, even for one without health checks. If
     /// not, placement need not compare the servers item by item in a system that has no checks.
     pub(crate) fn is_any_unfit(&self, base: &LowerLayers) -> bool {
+        let mut published = base.cx.others().flat_map(|server| base.gossip.facts.of(server).unfit.keys());
         self.links.affected_items(&base.cx.config).next().is_some()
             || !self.preflights.is_empty()
-            || base.cx.others().any(|server| !base.gossip.facts.of(server).unfit.is_empty())
+            || published.any(|id| !MemberStage::is_marker(*id))
     }
 
     /// Returns how fit a server is for an item, by its own facts. A server that has published

@@ -42,6 +42,7 @@ impl Items {
 
         item.hooks.error = Some("the handler has resigned".into());
         item.hooks.giving_up = true;
+        item.hooks.has_resigned = true;
         item.hooks.give_up_count = 0;
         self.table.schedule(at);
     }
@@ -54,6 +55,7 @@ impl Items {
     /// command.
     pub(crate) fn on_command_failed(&mut self, base: &LowerLayers, at: ItemRef, why: String, now: Time) {
         let system = &base.cx.config.systems[at.system];
+        let fall = self.max_failures(base, at);
         let item = self.table.item_mut(at);
         let recent = item
             .hooks
@@ -63,7 +65,7 @@ impl Items {
 
         let failures = recent.map_or(0, |failures| failures.count) + 1;
         let is_job = system.alive == RUN_HANDLERS.0;
-        if failures < system.hooks.fall {
+        if failures < fall {
             item.hooks.command_failures = Some(CommandFailures { count: failures, last_at: now });
         } else if is_job && item.state == ItemState::Active {
             item.hooks.error = Some(why);
@@ -76,15 +78,17 @@ impl Items {
     /// goes elsewhere for a while.
     pub(crate) fn enter_failing(&mut self, base: &mut LowerLayers, at: ItemRef) {
         self.set_state(base, at, ItemState::Failing, Reason::HookFailed);
+        self.schedule_probation_check(base);
 
         let now = base.cx.now;
+        let trial_cool_down = self.trial_cool_down(base, at);
         let hooks = &mut self.table.item_mut(at).hooks;
         let is_relapse = hooks.cool_down_end.is_some_and(|end| now.since(end) < limits::FLAP_WINDOW);
         let earlier = if is_relapse { hooks.give_up_count } else { 0 };
         hooks.give_up_count = earlier.saturating_add(1);
 
         let cool_down = base.cx.config.systems[at.system].hooks.cool_down;
-        let pause = cool_down * 2u32.pow(earlier.min(MAX_COOL_DOWN_DOUBLINGS));
+        let pause = trial_cool_down.unwrap_or(cool_down * 2u32.pow(earlier.min(MAX_COOL_DOWN_DOUBLINGS)));
         hooks.cool_down_end = Some(now + pause);
         self.delay_next_hook(base, at, pause);
     }

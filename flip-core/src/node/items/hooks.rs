@@ -205,7 +205,7 @@ impl Items {
         let retry_in = self.retry_backoff(base, failures);
         base.cx.event(Event::HookFailed { item: at, action, error, failures, retry_in });
 
-        let fall = base.cx.config.systems[at.system].hooks.fall;
+        let fall = self.max_failures(base, at);
         match action {
             HookAction::Announce => {
                 let item = self.table.item_mut(at);
@@ -293,7 +293,10 @@ impl LocalItem {
         self.hooks.running = Some(id);
         self.hooks.not_before = None;
         match action {
-            HookAction::Alive => self.hooks.alive_started_at = Some(now),
+            HookAction::Alive => {
+                self.hooks.alive_started_at = Some(now);
+                self.hooks.has_resigned = false;
+            }
             HookAction::Down => self.acquisition.holder_probe = None,
             HookAction::Announce => {}
         }

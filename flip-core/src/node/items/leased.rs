@@ -4,8 +4,8 @@
 //!
 //! This node *claims* an item from the voters, *renews* their grants, and sends a *release* when
 //! the item is down. A lease is *settled* if it is valid and its item is active. Settled leases are
-//! *attached* to one shared deadline, so only the *detached* ones are checked one by one. So are the
-//! leases of items that only wait for other hooks to end.
+//! *attached* to one shared deadline, so only the *detached* ones are checked one by one. So are
+//! the leases of items that only wait for other hooks to end.
 //!
 //! An address can also have a *lifetime* in the kernel, which this node keeps refreshing, so that
 //! the kernel removes the address if this daemon dies.

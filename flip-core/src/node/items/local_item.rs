@@ -64,6 +64,8 @@ pub(crate) struct HookRuns {
     /// disappearing, its handler has resigned, or a foreign host uses its address. The item becomes
     /// `Failing` when the `down` hook has succeeded.
     pub(crate) giving_up: bool,
+    /// True if its handler has resigned since the last `alive` hook began.
+    pub(crate) has_resigned: bool,
 }
 
 /// The commands of `flip run` that have lately failed right after their start.

@@ -63,8 +63,10 @@ mod own_facts;
 pub(crate) mod pending_changes;
 pub(crate) mod post;
 mod preflight;
+pub(crate) mod probation;
 pub(crate) mod queue;
 pub(crate) mod retry;
+mod rollout;
 pub(crate) mod steps;
 mod sweeps;
 mod system_faults;
@@ -99,6 +101,9 @@ pub(crate) struct Items {
     pub(crate) links: LinkFaults,
     /// The failures of `preflight` hooks.
     pub(crate) preflights: preflight::PreflightFailures,
+    /// In a member of the library, its way to readiness, and its part in a rolling update.
+    probation: probation::Probation,
+    rollout: rollout::Rollout,
     /// The addresses that another tool has configured on a host.
     pub(crate) external_copies: ExternalCopies,
     /// Since when the host has lacked the address that this node uses to talk to its peers.
@@ -139,6 +144,8 @@ impl Items {
             passes,
             links,
             preflights,
+            probation: _,
+            rollout: _,
             external_copies,
             own_address_lost_at: _,
             reachable,

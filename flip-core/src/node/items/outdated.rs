@@ -60,6 +60,9 @@ impl Items {
         if base.members.is_removed() {
             return Some(Reason::Removed);
         }
+        if Self::is_stopped(base, at) {
+            return Some(Reason::Drain);
+        }
         // The flag is set while retired or outdated items remain from an earlier config.
         if !self.table.has_config_leftovers {
             return None;

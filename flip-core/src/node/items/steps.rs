@@ -89,7 +89,8 @@ impl Items {
             self.table.queue.wait_for_slot(at, priority);
             return None;
         }
-        // The wait is over. If the item does not start now, each check of its lease gives it a step.
+        // The wait is over. If the item does not start now, each check of its lease gives it a
+        // step.
         if self.table.item(at).state == ItemState::Standby {
             base.leases.detach(base.cx.item_index.at(at));
         }

@@ -90,6 +90,7 @@ impl NodeParts {
             }
 
             NodeTimer::Versions => items.choose_versions(base),
+            NodeTimer::Probation => items.advance_probation(base),
             NodeTimer::Fragments => cx.run_fragment_timer(),
             NodeTimer::Digest => {
                 // A digest tells a server which config this node runs. In a large cluster, the

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use self::view::{NodeBalanceSource, is_available, longest_warm_up};
 use crate::base::id::{ItemId, ItemRef, ServerHash};
+use crate::base::member_stage::MemberStage;
 use crate::base::time::Time;
 use crate::catalog::balance::{self, is_balanced_in_rounds};
 use crate::node::channel::ctx::NodeTimer;
@@ -76,9 +77,10 @@ impl ReplicaManager {
 
         replica.balancer.remember_homes(base, items);
         let warm_up = longest_warm_up(base);
-        let source = NodeBalanceSource { base, items, former_homes: &replica.balancer.former_homes, warm_up };
+        let former_homes = &replica.balancer.former_homes;
+        let source = NodeBalanceSource { base, items, former_homes, warm_up, may_move_items: true };
         if !balance::may_need_round(&cx.config, &replica.catalog, &source) {
-            return replica.balancer.note_all_even(base);
+            return replica.balancer.note_all_even(base, items);
         }
 
         // The voters take turns by id, because positions in the config may differ between servers.
@@ -94,10 +96,18 @@ impl ReplicaManager {
         if now >= due {
             let round = balance::next_round(&cx.config, &replica.catalog, &source);
             if round.is_empty() {
-                return replica.balancer.note_all_even(base);
+                return replica.balancer.note_all_even(base, items);
             }
             replica.balancer.needed_since = None;
             replica.queued.homes = round;
+            self.write_next(base);
+        } else if rank == 0
+            && source.waits_only_for_warm_ups()
+            && balance::has_items_away_from_home(&cx.config, &replica.catalog, &source)
+        {
+            // A member that restarts meanwhile would get all its items back, without a probation.
+            let source = NodeBalanceSource { may_move_items: false, ..source };
+            replica.queued.homes = balance::next_round(&cx.config, &replica.catalog, &source);
             self.write_next(base);
         }
 
@@ -132,11 +142,16 @@ impl Balancer {
         }
     }
 
-    /// Notes that no round is needed, and forgets the homes that have returned.
-    fn note_all_even(&mut self, base: &LowerLayers) {
+    /// Notes that no round is needed, and forgets the homes that have got their items back.
+    fn note_all_even(&mut self, base: &LowerLayers, items: &Items) {
+        let expects_items = |home: usize| {
+            let stage = items.stage_of(base, home);
+            !is_available(base, home)
+                || matches!(stage, MemberStage::Probation | MemberStage::AwaitingHandover)
+        };
+
         self.needed_since = None;
-        self.former_homes
-            .retain(|_, home| base.cx.server_with(*home).is_some_and(|home| !is_available(base, home)));
+        self.former_homes.retain(|_, home| base.cx.server_with(*home).is_some_and(expects_items));
     }
 }
 

@@ -62,7 +62,7 @@ impl ReplicaManager {
     pub(crate) fn on_catalog_digest(&mut self, base: &mut LowerLayers, server: usize, theirs: CatalogDigest) {
         // If this server or the sender has moved to another address, an edit records that.
         self.record_address_changes(base, server);
-        self.end_inherited_participation(base);
+        self.end_participation(base);
 
         let peer = base.cx.hash_of(server);
         let replica = &mut self.replica;

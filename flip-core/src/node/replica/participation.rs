@@ -7,22 +7,20 @@
 //!
 //! A process also inherits the entry of an earlier one with its id. If it only observes, it takes
 //! those systems out. They would get it a seat, and keep a new version of a system waiting.
+//! Likewise, it takes out a system that its program has stopped.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use serde_json::{Map, Value, json};
 
 use crate::base::limits;
 use crate::catalog::Edit;
 use crate::config::Model;
+use crate::interface::SystemRole;
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
 use crate::node::replica::requester::Requester;
-
-/// How long after its start a program that only observes may be about to run a system too.
-const DECLARATION_PERIOD: Duration = Duration::from_secs(10);
 
 impl ReplicaManager {
     /// Remembers this member's systems, before the config changes.
@@ -35,7 +33,8 @@ impl ReplicaManager {
 
     /// Adds the systems to this member's entry again that it has lost.
     pub(crate) fn restore_participation(&mut self, base: &mut LowerLayers) {
-        if self.declared_systems.is_empty() || base.cx.only_observes || base.members.leaving.is_some() {
+        let program = &base.cx.program_systems;
+        if self.declared_systems.is_empty() || program.only_observes() || base.members.leaving.is_some() {
             return;
         }
 
@@ -44,7 +43,7 @@ impl ReplicaManager {
         let mut wanted = present.clone();
         for (system, spec) in config.systems.iter().enumerate() {
             let is_lost = self.declared_systems.contains(&spec.name) && !present.contains(spec.name.as_str());
-            if !is_lost {
+            if !is_lost || program.role(&spec.name) == Some(SystemRole::Stopped) {
                 continue;
             }
 
@@ -64,16 +63,22 @@ impl ReplicaManager {
         }
     }
 
-    /// Takes inherited systems out of the entry of a member that only observes.
-    pub(super) fn end_inherited_participation(&mut self, base: &mut LowerLayers) {
+    /// Takes the systems out of this member's entry that it has stopped, or has only inherited.
+    pub(crate) fn end_participation(&mut self, base: &mut LowerLayers) {
         let LowerLayers { cx, members, .. } = &*base;
-        if !cx.only_observes || cx.now.since(cx.started) < DECLARATION_PERIOD || !members.has_quorum {
+        let program = &cx.program_systems;
+        if program.0.is_empty() || !members.has_quorum || !self.replica.is_applied() {
             return;
         }
+        let Some(present) = own_systems(&self.adoption.wanted) else { return };
 
-        let has_systems = own_systems(&self.adoption.wanted).is_some_and(|systems| !systems.is_empty());
-        if has_systems && self.replica.is_applied() {
-            self.set_own_systems(base, json!([]));
+        // Right after its start, a program that only observes may be about to run a system too.
+        let serves_none = program.only_observes() && cx.now.since(cx.started) >= limits::DECLARATION_PERIOD;
+        let mut wanted = present.clone();
+        wanted.retain(|system| !serves_none && program.role(system) != Some(SystemRole::Stopped));
+        if wanted != present {
+            let systems = json!(wanted);
+            self.set_own_systems(base, systems);
         }
     }
 

@@ -33,7 +33,7 @@ use serde_json::{Map, Value};
 pub(super) use self::absence::WithheldRemoval;
 use self::errands::{Errand, Errands, Outcome};
 use self::merge::MergeState;
-use crate::base::event::Event;
+use crate::base::event::{Event, JOIN_ACTION};
 use crate::base::time::Time;
 use crate::catalog::{Catalog, History};
 use crate::node::channel::ctx::Ctx;
@@ -175,7 +175,12 @@ impl ReplicaManager {
     fn report_refusal(&mut self, cx: &mut Ctx, member: SocketAddr, why: String) {
         if self.readmission.last_refusal.replace(why.clone()).as_ref() != Some(&why) {
             let by = format!("server {}", cx.config.my().id);
-            cx.event(Event::Asked { by, from: member.to_string(), what: "join".into(), result: Err(why) });
+            cx.event(Event::Asked {
+                by,
+                from: member.to_string(),
+                what: JOIN_ACTION.into(),
+                result: Err(why),
+            });
         }
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::base::fitness::Fitness;
 use crate::base::id::{ItemId, ItemRef};
+use crate::base::member_stage::MemberStage;
 use crate::base::time::Time;
 use crate::config::{Model, ModelItem};
 use crate::placement::HolderList;
@@ -151,8 +152,14 @@ impl EligibilitySource for HypotheticalCluster<'_> {
         condition.drained && undrained.is_ready() && self.failed_server != Some(server)
     }
 
+    fn stage(&self, server: usize) -> MemberStage {
+        let items = &self.state.present.items;
+        MemberStage::from_markers(|marker| items.get(marker).is_some_and(|it| it.unfit.contains_key(&server)))
+    }
+
     fn is_any_unfit(&self) -> bool {
-        self.state.present.items.values().any(|condition| !condition.unfit.is_empty())
+        let mut items = self.state.present.items.iter();
+        items.any(|(id, condition)| !condition.unfit.is_empty() && !MemberStage::is_marker(*id))
     }
 
     fn fitness(&self, server: usize, at: ItemRef) -> Fitness {

@@ -125,6 +125,12 @@ impl Machine {
         self.node.is_some() && self.program.as_ref().is_none_or(Program::has_declared_all)
     }
 
+    /// Returns the answer of a program to a readiness probe. A daemon only has to run.
+    pub(in crate::sim) fn passes_probe(&self) -> bool {
+        let is_ready = |node: &Node| node.has_quorum() && node.is_program_ready();
+        self.is_ready() && (self.program.is_none() || self.node.as_ref().is_some_and(is_ready))
+    }
+
     /// Returns whether a message has its address.
     pub(in crate::sim) fn is_named_in(&self, message: &str) -> bool {
         message.contains(&self.addr.to_string())

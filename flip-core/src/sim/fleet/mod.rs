@@ -18,6 +18,7 @@ mod disk;
 mod dns;
 pub(super) mod files;
 mod force;
+mod handlers;
 mod machine;
 mod network;
 mod node;
@@ -40,6 +41,7 @@ use self::network::{Connection, NetworkFaults};
 #[cfg(feature = "sweeps")]
 pub(super) use self::{
     disk::WRITE_TIME,
+    handlers::HandlerBehavior,
     node::describe,
     program::{Program, Role},
     services::CheckFailure,
@@ -181,6 +183,11 @@ enum RunEvent {
     RetryLeaseWrite(Duration),
     Declare,
     ReportMissingHandlers,
+    WarmUpEnd {
+        hook: u64,
+        is_cancelled: bool,
+    },
+    HandlerFailed(ItemId),
     /// The operator repeats a force without the seeds.
     Vouch,
 }
@@ -292,6 +299,8 @@ impl Fleet {
             RunEvent::RetryLeaseWrite(lease) => self.retry_lease_write(at, lease),
             RunEvent::Declare => self.declare(at),
             RunEvent::ReportMissingHandlers => self.report_missing_handlers(at),
+            RunEvent::WarmUpEnd { hook, is_cancelled } => self.end_warm_up(at, hook, is_cancelled),
+            RunEvent::HandlerFailed(item) => self.on_handler_failed(at, item),
             RunEvent::Vouch => self.repeat_force(at),
         }
     }

@@ -7,7 +7,7 @@ use rand::RngExt;
 
 use super::force::Force;
 use super::network::ConnectionPurpose;
-use super::program::{DECLARATION_REQUEST, Role};
+use super::program::{DECLARATION_REQUEST, Role, WARM_UP_REQUEST};
 use super::services::CheckFailure;
 use super::{Exit, Fleet, Observation, ObservedHook, RunEvent};
 use crate::base::event::Event;
@@ -57,6 +57,7 @@ impl Fleet {
             NodeOutput::Store(write) => self.store(at, write),
             NodeOutput::Effect(effect) => self.apply_effect(at, effect),
             NodeOutput::Response { request: DECLARATION_REQUEST, result } => self.on_declared(at, result),
+            NodeOutput::Response { request: WARM_UP_REQUEST, .. } => {}
             NodeOutput::Response { request, result } => {
                 if result.as_ref().is_err_and(|failure| self.vouch_if_seeds_are_down(at, request, failure)) {
                     return;
@@ -91,8 +92,16 @@ impl Fleet {
                 let refreshed = NodeInput::Refreshed { id: call.id, gone: Vec::new() };
                 node.handle_input(refreshed, machine.clock.local(self.now));
             }
-            // Hooks end within a millisecond.
-            Effect::Cancel { .. } => {}
+            // All other hooks end within a millisecond.
+            Effect::Cancel { hook } => {
+                if self.machines[at].program.as_ref().is_some_and(|it| it.warming_up.contains(&hook)) {
+                    self.schedule_in_run(
+                        at,
+                        Duration::ZERO,
+                        RunEvent::WarmUpEnd { hook, is_cancelled: true },
+                    );
+                }
+            }
             Effect::Check(call) => self.run_check(at, &call),
             Effect::Monitor { id, item } => {
                 let machine = &self.machines[at];
@@ -182,7 +191,7 @@ impl Fleet {
         let machine = &self.machines[at];
         let (Some(node), Some(config)) = (&machine.node, &machine.config) else { return };
         let entry = &config.systems[call.item.system].items[call.item.item];
-        let item = entry.name.clone();
+        let (id, item) = (entry.id, entry.name.clone());
         let token = node.fencing_token(entry.id);
 
         let cannot_run =
@@ -215,6 +224,9 @@ impl Fleet {
         if call.action == HookAction::Alive {
             self.machines[at].held.insert(item.clone());
             self.machines[at].services.crashed.remove(&item);
+            if self.start_handler(at, call.id, id) {
+                return;
+            }
         }
         let released = (call.action == HookAction::Down).then_some(item);
         self.schedule_in_run(at, HOOK_TIME, RunEvent::HookDone { id: call.id, released, result: Ok(()) });

@@ -1,24 +1,30 @@
 //! A program that embeds the library. It joins, declares a singleton and a spread system, and
 //! serves their items. This is the counterpart of the agent in flip-cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::files::{ITEMS, LEADER, SYSTEM};
+use super::handlers::HandlerBehavior;
 use super::{Exit, Fleet, Machine, RunEvent};
 use crate::base::time::Time;
 use crate::embedded::{Declaration, DeclarationKind, EditScope, MemberOptions, item_owner};
-use crate::interface::{CommandFailure, FailureKind, HostState, NodeInput, SystemFault};
+use crate::interface::{CommandFailure, FailureKind, NodeInput, ProgramSystems, SystemFault, SystemRole};
 use crate::io::Command;
 use crate::node::Node;
+use crate::rules::member_fact::{MEMBER_FACT, format_warm_up};
 
 /// The id of a program's own requests. It has one at a time.
 pub(super) const DECLARATION_REQUEST: u64 = 1 << 32;
+pub(super) const WARM_UP_REQUEST: u64 = DECLARATION_REQUEST + 1;
 
 pub(in crate::sim) struct Program {
     pub(in crate::sim) role: Role,
     pub(in crate::sim) version: usize,
+    pub(in crate::sim) behavior: HandlerBehavior,
+    /// The `alive` hooks whose handlers are warming up.
+    pub(super) warming_up: BTreeSet<u64>,
     systems: Vec<ProgramSystem>,
     /// How many of the systems this process has declared.
     declared: usize,
@@ -76,6 +82,8 @@ impl Program {
         Self {
             role,
             version,
+            behavior: HandlerBehavior::default(),
+            warming_up: BTreeSet::new(),
             systems,
             declared: 0,
             options: MemberOptions {
@@ -91,7 +99,8 @@ impl Program {
         }
     }
 
-    pub(super) const fn restart(&mut self) {
+    pub(super) fn restart(&mut self) {
+        self.warming_up.clear();
         self.declared = 0;
         self.scope = EditScope::Missing;
         self.deadline = None;
@@ -149,6 +158,21 @@ impl Machine {
 }
 
 impl Fleet {
+    /// Tells the node of a program which systems it is about to declare, and its warm-up.
+    pub(super) fn announce_program(&mut self, at: usize) {
+        let Some(program) = &self.machines[at].program else { return };
+        let systems = match program.role {
+            Role::Worker => program.systems.iter().map(|it| (it.name.clone(), SystemRole::Serves)).collect(),
+            Role::Observer | Role::Abstainer => [(SYSTEM.to_owned(), SystemRole::Observes)].into(),
+        };
+
+        if let warm_up @ Some(_) = program.behavior.warm_up {
+            let command = Command::SetFact { key: MEMBER_FACT.into(), value: Some(format_warm_up(warm_up)) };
+            self.feed(at, NodeInput::Command { request: WARM_UP_REQUEST, command });
+        }
+        self.feed(at, NodeInput::Declares(ProgramSystems(systems)));
+    }
+
     /// Tells the node of an observer that it has no handler. Its entry may list the systems of an
     /// earlier process with its id.
     pub(super) fn report_missing_handlers(&mut self, at: usize) {
@@ -158,7 +182,6 @@ impl Fleet {
         }
 
         let config = Arc::clone(config);
-        self.feed(at, NodeInput::Host(HostState::OnlyObserves(true)));
         for &system in &config.my().systems {
             let system = config.systems[system].name.clone();
             let fault = Some(SystemFault { problem: "no handler".into(), may_recur: false });

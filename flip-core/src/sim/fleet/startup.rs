@@ -220,6 +220,7 @@ impl Fleet {
 
         self.store_start(at, generation);
         self.feed(at, NodeInput::Timeout);
+        self.announce_program(at);
         self.report_missing_handlers(at);
         self.watch_interfaces(at);
         self.declare(at);

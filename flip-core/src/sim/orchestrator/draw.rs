@@ -107,6 +107,8 @@ pub enum Disruption {
     ManyReplicas,
     /// Pods are cut off while the others get a rolling update, and the operator reads their log.
     UpdateBehindCut,
+    /// A release whose handlers all fail is rolled out, and rolled back.
+    BadRelease,
 }
 
 impl Disruption {
@@ -123,8 +125,9 @@ impl Disruption {
             Self::NewVersion,
             Self::ManyReplicas,
             Self::UpdateBehindCut,
+            Self::BadRelease,
         ];
-        let mut kinds = [Self::AddItem; 34];
+        let mut kinds = [Self::AddItem; 35];
         let (first, rest) = kinds.split_at_mut(Self::ALL.len());
         first.copy_from_slice(&Self::ALL);
         rest.copy_from_slice(&later);
@@ -179,7 +182,9 @@ impl Disruption {
 
     const fn applies_to(self, workload: Workload) -> bool {
         match self {
-            Self::ScaleToOne | Self::Observers | Self::NewVersion => !matches!(workload, Workload::Daemons),
+            Self::ScaleToOne | Self::Observers | Self::NewVersion | Self::BadRelease => {
+                !matches!(workload, Workload::Daemons)
+            }
             Self::ForcedOut | Self::EditedVoters => matches!(workload, Workload::Daemons),
             Self::ReplacementBehindCut | Self::DeadPodsInDns | Self::UpdateBehindCut => {
                 workload.is_deployment()
@@ -307,6 +312,9 @@ pub enum Step {
         pause_ms: u64,
     },
     GrowLarge,
+    BadRelease {
+        surge: bool,
+    },
 }
 
 impl OrchestratorCase {
@@ -421,6 +429,7 @@ fn draw_step(kind: Disruption, rng: &mut StdRng) -> Option<Step> {
         Disruption::UpdateBehindCut => {
             Step::Cut { group: pick(rng, &[one, several]), ms: away_ms, behind: BehindCut::Update }
         }
+        Disruption::BadRelease => Step::BadRelease { surge: rng.random() },
         // Such a case takes as long as ten others.
         Disruption::ManyReplicas if rng.random_ratio(1, 4) => Step::GrowLarge,
         Disruption::ManyReplicas | Disruption::NoRest => return None,

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::Orchestrator;
 use super::draw::Workload;
+use crate::base::limits::MAX_HOLD_DOWN_PERIOD;
 use crate::base::limits::{AUTO_VOTER_TARGET, MAX_AUTO_VOTERS};
 use crate::base::time::Time;
 use crate::base::voter_set::{SetId, Voter, VoterSet};
@@ -142,6 +143,22 @@ impl Orchestrator {
         }
     }
 
+    /// Checks that a replica which passes its probe could serve its share. With more replicas than
+    /// items that is nothing, and so a bad one may pass.
+    pub(super) fn check_probe(&mut self, at: usize) {
+        let machine = &self.fleet.machines[at];
+        let (Some(program), Some(node)) = (&machine.program, &machine.node) else { return };
+        let config = node.model();
+
+        let has_share = config.my().systems.iter().any(|system| {
+            let members = crate::placement::members(config, *system).len();
+            !node.waits_for_other_version(*system) && config.systems[*system].items.named_len() >= members
+        });
+        if program.behavior.fails && has_share {
+            self.broken("bad release", format!("{} is ready, and all its handlers fail", self.name(at)));
+        }
+    }
+
     /// Checks that each number of a founding stands for one set (V2).
     pub(super) fn check_voter_set(&mut self, set: &VoterSet) {
         let known = self.judge.sets.entry(set.id()).or_insert_with(|| set.voters.clone());
@@ -218,6 +235,12 @@ impl Orchestrator {
             }
 
             calm_seconds = 0;
+            // A member that has flapped gets no item with which to prove itself. It has to be ready
+            // after its hold-down.
+            if second == REST_TIMEOUT_S && matches!(unkept[..], [("ready", _)]) && self.has_hold_down() {
+                self.outcome.excuses.insert("a member was not ready until the end of its hold-down");
+                timeout = timeout.max(second + MAX_HOLD_DOWN_PERIOD.as_secs() as u32);
+            }
             if second >= timeout {
                 self.note_why_unserved();
                 unkept.into_iter().for_each(|(promise, what)| self.broken(promise, what));
@@ -262,6 +285,7 @@ impl Orchestrator {
             ("one config", self.other_server_order()),
             ("candidates", self.idle_member()),
             ("owner", self.wrong_owner()),
+            ("ready", self.unready_member()),
         ];
         promises.into_iter().filter_map(|(promise, what)| Some((promise, what?))).collect()
     }
@@ -394,6 +418,18 @@ impl Orchestrator {
             config.is_some_and(|config| config.my().systems.len() < declared.unwrap_or(config.systems.len()))
         };
         self.members().find(is_idle).map(|machine| format!("{} takes no part in a system", machine.name))
+    }
+
+    fn unready_member(&self) -> Option<String> {
+        let unready = self.members().find(|machine| !machine.passes_probe())?;
+        Some(format!("{} is not ready", unready.name))
+    }
+
+    fn has_hold_down(&self) -> bool {
+        self.members().filter_map(|machine| machine.node.as_ref()).any(|node| {
+            let servers = Vec::from_iter(0..node.model().servers.len());
+            node.parts.hold_down_remaining(&servers).is_some()
+        })
     }
 
     fn wrong_owner(&self) -> Option<String> {

@@ -26,7 +26,10 @@ use self::edits::EditJudge;
 use self::excuses::Foundings;
 use self::judge::PromiseJudge;
 use super::Violation;
-use super::fleet::{Disk, Fleet, Observation};
+use super::fleet::{Disk, Fleet, HandlerBehavior, Observation};
+
+/// The warm-up of the handlers that have one. It is longer than a lease.
+const WARM_UP: Duration = Duration::from_secs(3);
 
 /// A workload, and what happens to it.
 #[derive(Clone, Debug)]
@@ -110,6 +113,10 @@ pub struct Orchestrator {
     conditions: Conditions,
     /// The version of the programs that start now.
     version: usize,
+    /// Likewise, their handlers.
+    behavior: HandlerBehavior,
+    /// False if the workload has no readiness probe, so that a rollout waits only for the process.
+    has_probe: bool,
     /// The pods that DNS lists although they are lost.
     dead_pods: Vec<usize>,
     /// A replica and its copy, until one of them is deleted.
@@ -154,6 +161,8 @@ impl Orchestrator {
             lists_voters: plan.lists_voters,
             conditions: Conditions::default(),
             version: 0,
+            behavior: HandlerBehavior { warm_up: (plan.seed / 8 % 5 == 4).then_some(WARM_UP), fails: false },
+            has_probe: plan.seed / 8 % 7 < 5,
             dead_pods: Vec::new(),
             twins: None,
             replicas: Vec::new(),

@@ -13,7 +13,7 @@ use super::judge::role;
 use crate::base::limits::AUTO_VOTER_TARGET;
 use crate::config::DEFAULT_PORT;
 use crate::embedded::{MemberSettings, MemberTiming};
-use crate::interface::{NodeInput, StopReason};
+use crate::interface::StopReason;
 use crate::sim::fleet::files::{
     address_of, colliding_name_of, colliding_pod_addresses, founder_file, joiner_file, name_of,
 };
@@ -113,7 +113,8 @@ impl Orchestrator {
 
     pub(super) fn install_program(&mut self, at: usize, role: Role) {
         let has_recover_after = self.workload == Workload::Deployment { has_recover_after: true };
-        let program = Program::new(role, self.version, has_recover_after.then_some(RECOVER_AFTER));
+        let mut program = Program::new(role, self.version, has_recover_after.then_some(RECOVER_AFTER));
+        program.behavior = self.behavior;
         self.fleet.machines[at].program = Some(program);
         self.fleet.machines[at].file = self.library_file(at);
     }
@@ -190,7 +191,7 @@ impl Orchestrator {
             if stop == Stop::Leave && self.fleet.machines[at].node.is_some() {
                 self.fleet.note(Some(at), || "is told to leave".into());
                 self.terminating.insert(at);
-                self.fleet.feed(at, NodeInput::Leave);
+                self.fleet.leave(at);
             } else {
                 self.switch_off(at);
             }
@@ -215,6 +216,14 @@ impl Orchestrator {
         self.run_until(PROGRESS_TIMEOUT, |orchestrator| {
             replicas.iter().all(|at| orchestrator.fleet.machines[*at].is_ready())
         })
+    }
+
+    /// Waits until a rollout may go on after a new replica. Returns false if that takes too long.
+    pub(super) fn await_probe(&mut self, at: usize) -> bool {
+        if !self.has_probe && !self.behavior.fails {
+            return self.await_ready(&[at]);
+        }
+        self.run_until(PROGRESS_TIMEOUT, |orchestrator| orchestrator.fleet.machines[at].passes_probe())
     }
 
     pub(super) fn on_exit(&mut self, at: usize, exit: &Exit) {

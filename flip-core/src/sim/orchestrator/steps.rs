@@ -74,6 +74,7 @@ impl Orchestrator {
                 self.version += usize::from(self.is_version_rolled_out());
                 self.update(self.replicas.clone(), Stop::Leave, surge, ms(pause_ms));
             }
+            Step::BadRelease { surge } => self.roll_out_bad_release(surge),
             Step::GrowLarge => {
                 self.add_replicas(
                     (MAX_SMALL_CONFIG_SERVERS + 2).saturating_sub(self.replicas.len()),
@@ -97,13 +98,30 @@ impl Orchestrator {
                 self.stop(&[old], stop);
             }
             let new = self.recreate(old, role);
-            if !self.await_ready(&[new]) {
+            if !self.await_probe(new) {
                 return;
             }
+            self.check_probe(new);
             if surge {
                 self.stop(&[old], stop);
             }
             self.run_for(pause);
+        }
+    }
+
+    /// Rolls out a release whose handlers all fail, as far as that goes, and rolls it back.
+    fn roll_out_bad_release(&mut self, surge: bool) {
+        self.behavior.fails = true;
+        self.update(self.replicas.clone(), Stop::Leave, surge, Duration::ZERO);
+        self.behavior.fails = false;
+
+        let is_bad =
+            |at: &usize| self.fleet.machines[*at].program.as_ref().is_some_and(|it| it.behavior.fails);
+        let bad = self.replicas.iter().copied().filter(is_bad).collect();
+        for (old, role) in self.with_roles(bad) {
+            self.stop(&[old], Stop::Leave);
+            let new = self.recreate(old, role);
+            self.await_ready(&[new]);
         }
     }
 

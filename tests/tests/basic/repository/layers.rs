@@ -19,11 +19,12 @@ const FOLDERS: [Folder; 10] = [
         path: &[],
         layers: &[
             "error health member",
-            "lease message test",
+            "lease message",
+            "test",
             "agent",
             "owners",
             "system",
-            "cluster",
+            "cluster router",
             "builder system_builder",
         ],
     },
@@ -51,7 +52,7 @@ const FOLDERS: [Folder; 10] = [
         layers: &[
             "coverage fitness hash limits secret shell text time",
             "id",
-            "codec event quorum",
+            "codec event member_stage quorum",
             "voter_set",
         ],
     },

@@ -12,9 +12,12 @@ use std::time::Duration;
 
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef, ServerHash};
-use crate::catalog::balance::{BalanceSource, is_balanced_in_rounds};
+use crate::base::member_stage::MemberStage;
+use crate::base::time::Time;
+use crate::catalog::balance::{BalanceSource, Pace, is_balanced_in_rounds};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::probation::is_suspect;
 use crate::rules::member_fact::{MEMBER_FACT, parse_warm_up};
 use crate::rules::view::Liveness;
 
@@ -38,6 +41,8 @@ pub(super) struct NodeBalanceSource<'a> {
     pub(super) former_homes: &'a BTreeMap<ItemId, ServerHash>,
     /// The longest warm-up of any member.
     pub(super) warm_up: Option<Duration>,
+    /// False for a round that only records where the items are.
+    pub(super) may_move_items: bool,
 }
 
 impl BalanceSource for NodeBalanceSource<'_> {
@@ -54,10 +59,11 @@ impl BalanceSource for NodeBalanceSource<'_> {
         let holder = self.holder(at);
 
         // An item that fails at its home still counts there. Otherwise a member whose handlers all
-        // fail would get other items instead, again and again.
+        // fail would get other items instead, again and again. One on probation gets none anyway.
         if let Some(home) = self.items.table.home(at)
             && Some(home) != holder
             && self.is_available(home)
+            && self.stage(home) != MemberStage::Probation
             && self.base.published_state(home, at) == Some(ItemState::Failing)
         {
             return Some(home);
@@ -69,8 +75,34 @@ impl BalanceSource for NodeBalanceSource<'_> {
         self.items.table.placement(system).away_items()
     }
 
-    fn has_warm_ups(&self) -> bool {
-        self.warm_up.is_some()
+    fn held_since(&self, at: ItemRef) -> Option<Time> {
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        gossip.published_state(members, self.holder(at)?, cx.item_id(at)).map(|(_, since)| since)
+    }
+
+    fn has_failed(&self, at: ItemRef) -> bool {
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        gossip.facts.failing_items().next().is_some()
+            && gossip.facts.reporters(cx.item_id(at)).any(|server| {
+                members.view.is_up(server)
+                    && self.base.published_state(server, at) == Some(ItemState::Failing)
+            })
+    }
+
+    fn stage(&self, server: usize) -> MemberStage {
+        self.items.stage_of(self.base, server)
+    }
+
+    fn is_suspect(&self, server: usize) -> bool {
+        is_suspect(self.base, server)
+    }
+
+    fn pace(&self) -> Pace {
+        match self.warm_up {
+            _ if !self.may_move_items => Pace::Halted,
+            Some(_) => Pace::Slow,
+            None => Pace::Fast,
+        }
     }
 
     fn was_never_held(&self, at: ItemRef) -> bool {
@@ -93,6 +125,11 @@ impl NodeBalanceSource<'_> {
         }
     }
 
+    /// Returns whether a round waits for warm-ups alone.
+    pub(super) fn waits_only_for_warm_ups(&self) -> bool {
+        self.warm_up.is_some() && !self.has_move_under_way() && !self.expects_more_changes()
+    }
+
     /// Returns the server to which an item is assigned. That server need not have the item yet.
     fn holder(&self, at: ItemRef) -> Option<usize> {
         self.items.table.holders(at).first().copied()
@@ -105,10 +142,14 @@ impl NodeBalanceSource<'_> {
         let mut in_use =
             self.base.cx.item_refs().filter(|at| !self.items.waiting_versions.contains(&at.system));
         in_use.any(|at| {
-            self.holder(at).is_some_and(|holder| {
-                self.base.published_state(holder, at) != Some(ItemState::Active)
-                    && warm_up_of(self.base, holder).is_some()
-            })
+            let Some(holder) = self.holder(at) else { return false };
+            let is_under_way = match self.base.published_state(holder, at) {
+                Some(state) => state != ItemState::Active,
+                // At a cold start, the first member would get all items while the round waits.
+                None => !self.was_never_held(at),
+            };
+            // An item that fails everywhere is always warming up somewhere.
+            is_under_way && warm_up_of(self.base, holder).is_some() && !self.has_failed(at)
         })
     }
 

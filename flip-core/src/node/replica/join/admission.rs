@@ -20,7 +20,7 @@ use serde_json::{Map, Value};
 use super::{
     AttemptId, CHALLENGE_PERIOD, JoinAttempt, JoinTable, MAX_REMEMBERED_REQUESTS, REQUEST_TTL, entry_address,
 };
-use crate::base::event::Event;
+use crate::base::event::{Event, JOIN_ACTION};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::catalog::{self, CatalogKey, Edit, VOTES};
@@ -218,7 +218,7 @@ impl ReplicaManager {
 
         let by = format!("server {}", attempt.id);
         let from = attempt.addr.clone();
-        base.cx.event(Event::Asked { by, from, what: "join".into(), result });
+        base.cx.event(Event::Asked { by, from, what: JOIN_ACTION.into(), result });
     }
 }
 

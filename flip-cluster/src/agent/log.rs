@@ -3,7 +3,7 @@
 
 use flip_core::Node;
 use flip_core::event::{Event, ItemState};
-use flip_core::internal::Model;
+use flip_core::internal::{JOIN_ACTION, Model};
 use flip_core::record::{EventLevel, Record};
 
 use super::Agent;
@@ -46,6 +46,9 @@ impl Agent {
             record.level = level;
             record.text = text.into();
         }
+        if is_harmless(event, config) {
+            record.level = EventLevel::Info;
+        }
         self.log.record(&record, self.env.now());
     }
 
@@ -69,13 +72,27 @@ impl Agent {
     }
 }
 
+/// Returns whether an event, which is a warning in the daemon, also occurs in a healthy program.
+fn is_harmless(event: &Event, config: &Model) -> bool {
+    match event {
+        // The member that asks warns if the refusals last.
+        Event::Asked { what, result: Err(_), .. } => what == JOIN_ACTION,
+        // It was never seen: a seed that starts later than the others.
+        Event::MemberDown { generation, .. } => *generation == 0,
+        // A CPU limit pauses a process many times a second.
+        Event::Stalled { late } => *late < config.lease / 2,
+        _ => false,
+    }
+}
+
 /// Returns the level and the text for an event whose text in the daemon would mislead a program's
 /// operator.
 fn library_wording(event: &Event) -> Option<(EventLevel, &'static str)> {
-    use EventLevel::{Debug, Error, Warning};
+    use EventLevel::{Debug, Error, Info, Warning};
 
     Some(match event {
-        Event::Isolated => (Warning, "sees no quorum: this member's leases end, and it gets no new ones"),
+        // Under a CPU limit this is common, and brief. If it lasts, `Alert::NoQuorum` follows.
+        Event::Isolated => (Info, "sees no quorum: if that lasts, this member's leases end"),
         Event::DuplicateId { .. } => {
             (Error, "two processes have this id; give each its own with `Builder::id`")
         }
@@ -87,6 +104,8 @@ fn library_wording(event: &Event) -> Option<(EventLevel, &'static str)> {
         // themselves, so these two events are only for debugging.
         Event::CatalogConflict { .. } => (Debug, "member was part of another bootstrap"),
         Event::CatalogFile { .. } => (Debug, "continuing with the initial voters of another bootstrap"),
+        // The new config has a line of its own.
+        Event::Asked { what, result: Ok(_), .. } if what == JOIN_ACTION => (Debug, "admitted a member"),
         _ => return None,
     })
 }

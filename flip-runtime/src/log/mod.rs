@@ -11,7 +11,7 @@
 mod limit;
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use flip_core::Time;
@@ -75,6 +75,10 @@ const REPEATED_REMOVAL_HINT: &str = "another program keeps removing the address,
 /// How long repeats of a line are suppressed.
 const REPEAT_SUPPRESSION_WINDOW: Duration = Duration::from_secs(60);
 
+/// The library gives advice only after this many refusals of one sender. Behind a port mapping, a
+/// healthy start has one or two.
+const REPEATED_REFUSAL_THRESHOLD: usize = 3;
+
 /// How long after an item's announcement further ones are logged at the level `debug`. One move
 /// causes several.
 const ANNOUNCEMENT_LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -91,6 +95,9 @@ pub struct EventLogger {
     /// The systems and items that were announced again since `announced_since`.
     announced: BTreeSet<(Option<String>, Option<String>)>,
     announced_since: Time,
+    /// When which address was refused, within [`REPEAT_SUPPRESSION_WINDOW`]. The node reports few
+    /// refusals, however many there are.
+    recent_refusals: VecDeque<(Time, Option<String>)>,
     is_for_library: bool,
 }
 
@@ -203,11 +210,21 @@ impl EventLogger {
         let why = record.reason.clone().unwrap_or_default();
         let hint = if self.is_for_library { library_refusal_hint(&why) } else { refusal_hint(&why) };
         let Some(hint) = hint else { return };
+        if self.is_for_library && self.count_refusal(record, now) < REPEATED_REFUSAL_THRESHOLD {
+            return;
+        }
 
         if let Some(left_out) = self.admit_unless_repeated(RepeatKey::Refused(why), now) {
             let text = format!("{}: {hint}", record.text);
             write_record(record, EventLevel::Warning, &text, Some(left_out));
         }
+    }
+
+    /// Notes a refusal, and returns how many its sender has had of late.
+    fn count_refusal(&mut self, record: &Record, now: Time) -> usize {
+        self.recent_refusals.retain(|(at, _)| now.since(*at) < REPEAT_SUPPRESSION_WINDOW);
+        self.recent_refusals.push_back((now, record.address.clone()));
+        self.recent_refusals.iter().filter(|(_, address)| *address == record.address).count()
     }
 
     /// Returns whether an item's change of state only undoes a drift whose repeats are being

@@ -325,7 +325,7 @@ impl Gate {
         let Some(cause) = outage.cause() else {
             let listed =
                 if recover_after.is_some() { outage.listed_voters(parts, &missing) } else { Vec::new() };
-            outage.report(&mut parts.base.cx, &missing, listed);
+            outage.report(parts.base, &missing, listed);
             return outage.addresses_to_watch(parts, recover_after);
         };
 
@@ -341,7 +341,7 @@ impl Gate {
                 let mut asked = open.addresses();
                 asked.extend(outage.addresses_to_watch(parts, recover_after));
                 let listed = if warrant == Warrant::Unlisted { open.overdue } else { Vec::new() };
-                outage.report(&mut parts.base.cx, &missing, listed);
+                outage.report(parts.base, &missing, listed);
                 asked
             }
         }

@@ -210,9 +210,14 @@ impl Outage {
     }
 
     /// Reports the outage once it has lasted a while, and again when it changes.
-    pub(super) fn report(&mut self, cx: &mut Ctx, missing: &[Voter], listed: Vec<SocketAddr>) {
+    pub(super) fn report(&mut self, base: &mut LowerLayers, missing: &[Voter], listed: Vec<SocketAddr>) {
+        let LowerLayers { cx, members, .. } = base;
+        // Under a CPU limit, each round may come right after a stall, and so miss the quorum that
+        // this node has had in between.
+        let since = members.isolated_since.map_or(self.since, |at| at.max(self.since));
+
         let alert = Alert::NoQuorum { missing: names(missing), listed };
-        if cx.now.since(self.since) >= REPORT_DELAY && self.reported.as_ref() != Some(&alert) {
+        if cx.now.since(since) >= REPORT_DELAY && self.reported.as_ref() != Some(&alert) {
             self.reported = Some(alert.clone());
             cx.emit(alert);
         }

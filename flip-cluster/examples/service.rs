@@ -11,15 +11,16 @@
 //! curl 127.0.0.1:8002/ready 127.0.0.1:8002/metrics
 //! ```
 //!
-//! `ZONE`, `ALSO_ACCEPT` and `RECOVER_AFTER_S` go to the builder, if they are set. `LOAD_MS` makes
-//! the store slow. The repository's `examples/deployment` has a manifest for Kubernetes.
+//! `ZONE`, `ALSO_ACCEPT` and `RECOVER_AFTER_S` go to the builder, if they are set. `SHARDS` is 64
+//! by default, and `LOAD_MS` makes the store slow. The repository's `examples/deployment` has a
+//! manifest for Kubernetes.
 
 use std::collections::HashMap;
 use std::env::var;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -27,14 +28,15 @@ use axum::extract::Path;
 use axum::http::{Request, StatusCode, request::Parts};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use flip::{Cluster, Lease, Member, Shard, System, Token};
+use flip::{Cluster, Lease, Local, Member, Router, Shard};
 use hyper_util::rt::TokioIo;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
-type Carts = HashMap<String, String>;
+/// The state of a shard.
+type Carts = Mutex<HashMap<String, String>>;
 
 /// Marks a request that must not be forwarded again.
 const FORWARDED: &str = "x-forwarded-by-member";
@@ -42,136 +44,64 @@ const FORWARDED: &str = "x-forwarded-by-member";
 const STORE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a request may take, with all attempts to forward it.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long one of those attempts may take.
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(2);
-const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// A shard that is loaded into memory.
-struct OpenShard {
-    lease: Lease<Shard>,
-    carts: Carts,
+fn file_of(shard: &Shard) -> Result<PathBuf, Error> {
+    Ok(PathBuf::from(var("STORE")?).join(format!("{shard}.json")))
 }
 
-/// The shards that this process serves.
-#[derive(Clone, Default)]
-struct OpenShards(Arc<Mutex<HashMap<Shard, OpenShard>>>);
-
-impl OpenShards {
-    /// The handler: serves a shard until it is revoked. The next owner starts when this returns.
-    async fn serve(self, store: PathBuf, lease: Lease<Shard>) -> Result<(), Error> {
-        let shard = *lease.item();
-        let file = store.join(format!("{shard}.json"));
-
-        let carts = load(&file).await?;
-        self.0.lock().unwrap().insert(shard, OpenShard { lease: lease.clone(), carts });
-        lease.ready();
-
-        lease.revoked().await;
-
-        let closed = self.0.lock().unwrap().remove(&shard).ok_or("the shard is not open")?;
-        save(&file, &closed.carts, lease.token()).await
-    }
-
-    /// Answers a request if this process holds the shard.
-    fn answer_if_held(&self, shard: Shard, key: &str, request: &Parts, body: &str) -> Option<Response> {
-        let mut shards = self.0.lock().unwrap();
-        let OpenShard { lease, carts } = shards.get_mut(&shard)?;
-        if !lease.is_held() {
-            return None;
-        }
-
-        if request.method == "PUT" {
-            carts.insert(key.to_owned(), body.to_owned());
-        }
-        match carts.get(key) {
-            Some(cart) => Some(cart.clone().into_response()),
-            None => Some(StatusCode::NOT_FOUND.into_response()),
-        }
-    }
-}
-
-async fn load(file: &std::path::Path) -> Result<Carts, Error> {
-    let carts = match tokio::fs::read(file).await {
+async fn load(lease: Lease<Shard>) -> Result<Carts, Error> {
+    let carts = match tokio::fs::read(file_of(lease.item())?).await {
         Ok(bytes) => serde_json::from_slice(&bytes)?,
-        Err(error) if error.kind() == ErrorKind::NotFound => Carts::new(),
+        Err(error) if error.kind() == ErrorKind::NotFound => Carts::default(),
         Err(error) => return Err(error.into()),
     };
 
-    let delay_ms = match optional_var("LOAD_MS") {
-        Some(text) => text.parse()?,
-        None => 0,
-    };
+    let delay_ms = optional_var("LOAD_MS").map_or(Ok(0), |text| text.parse())?;
     sleep(Duration::from_millis(delay_ms)).await;
     Ok(carts)
 }
 
 /// Replaces the file of a shard atomically. A store that checks the token would also refuse a
 /// former owner that was paused before this call.
-async fn save(file: &std::path::Path, carts: &Carts, token: Token) -> Result<(), Error> {
-    let draft = file.with_extension(token.to_string());
-    tokio::fs::write(&draft, serde_json::to_vec(carts)?).await?;
+async fn save(lease: Lease<Shard>, carts: Carts) -> Result<(), Error> {
+    let file = file_of(lease.item())?;
+    let draft = file.with_extension(lease.token().to_string());
+    tokio::fs::write(&draft, serde_json::to_vec(&carts)?).await?;
     tokio::fs::rename(draft, file).await?;
     Ok(())
 }
 
+fn answer(carts: &Local<Shard, Carts>, key: &str, request: &Parts, body: &str) -> Response {
+    let mut carts = carts.lock().unwrap();
+    if request.method == "PUT" {
+        carts.insert(key.to_owned(), body.to_owned());
+    }
+    carts.get(key).cloned().ok_or(StatusCode::NOT_FOUND).into_response()
+}
+
 struct Shop {
     cluster: Cluster,
-    shards: System<Shard>,
-    open: OpenShards,
+    carts: Router<Shard, Carts>,
 }
 
 /// Empty until this process has joined. It answers probes before that, because `join` may wait for
 /// a long time.
 static SHOP: OnceLock<Shop> = OnceLock::new();
 
-impl Shop {
-    /// Answers a request here or at the owner of its key, and tries again until one of them does.
-    /// The known owner may be outdated for a moment, and GET and PUT are safe to repeat.
-    async fn route(&self, key: &str, request: &Parts, body: &str) -> Response {
-        let shard = self.shards.shard_of(key);
-        loop {
-            if let Some(response) = self.open.answer_if_held(shard, key, request, body) {
-                return response;
-            }
-            if is_forwarded(request) {
-                // The member that has forwarded it tries again.
-                return StatusCode::MISDIRECTED_REQUEST.into_response();
-            }
-
-            if let Ok(response) = self.forward_to_owner(shard, request, body).await
-                && response.status() != StatusCode::MISDIRECTED_REQUEST
-            {
-                return response;
-            }
-            sleep(RETRY_DELAY).await;
-        }
+/// Answers a request here or at the owner of its key. GET and PUT are safe to repeat.
+async fn cart(Path(key): Path<String>, request: Parts, body: String) -> Result<Response, StatusCode> {
+    let carts = &SHOP.get().ok_or(StatusCode::SERVICE_UNAVAILABLE)?.carts;
+    let shard = carts.system().shard_of(&key);
+    let here = |local| std::future::ready(answer(&local, &key, &request, &body));
+    if request.headers.contains_key(FORWARDED) {
+        return Ok(here(carts.local(&shard).ok_or(StatusCode::SERVICE_UNAVAILABLE)?).await);
     }
 
-    async fn forward_to_owner(&self, shard: Shard, request: &Parts, body: &str) -> Result<Response, Error> {
-        let owner = self.shards.wait_for_owner(&shard).await?;
-        timeout(FORWARD_TIMEOUT, forward(&owner, request, body)).await?
-    }
+    let routed = timeout(REQUEST_TIMEOUT, carts.route(&shard, here, |owner| forward(owner, &request, &body)));
+    routed.await.ok().and_then(Result::ok).ok_or(StatusCode::SERVICE_UNAVAILABLE)
 }
 
-async fn cart(Path(key): Path<String>, request: Parts, body: String) -> Response {
-    let Some(shop) = SHOP.get() else {
-        if is_forwarded(&request) {
-            return StatusCode::MISDIRECTED_REQUEST.into_response();
-        }
-        return StatusCode::SERVICE_UNAVAILABLE.into_response();
-    };
-
-    match timeout(REQUEST_TIMEOUT, shop.route(&key, &request, &body)).await {
-        Ok(response) => response,
-        Err(_) => StatusCode::SERVICE_UNAVAILABLE.into_response(),
-    }
-}
-
-fn is_forwarded(request: &Parts) -> bool {
-    request.headers.contains_key(FORWARDED)
-}
-
-async fn forward(owner: &Member, request: &Parts, body: &str) -> Result<Response, Error> {
+async fn forward(owner: Member, request: &Parts, body: &str) -> Result<Response, Error> {
     let address = owner.tag("http").ok_or("the owner has no tag `http`")?;
     let stream = TcpStream::connect(address).await?;
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
@@ -180,6 +110,9 @@ async fn forward(owner: &Member, request: &Parts, body: &str) -> Result<Response
     let mut forwarded = Request::from_parts(request.clone(), body.to_owned());
     forwarded.headers_mut().insert(FORWARDED, 1.into());
     let response = sender.send_request(forwarded).await?;
+    if response.status() == StatusCode::SERVICE_UNAVAILABLE {
+        return Err("it does not have the shard".into());
+    }
     Ok(response.map(Body::new))
 }
 
@@ -213,16 +146,10 @@ async fn join(http: SocketAddr) -> Result<Shop, Error> {
     }
     let cluster = builder.join().await?;
 
-    let open = OpenShards::default();
-    let store = PathBuf::from(var("STORE")?);
-    let handler = {
-        let open = open.clone();
-        move |lease| open.clone().serve(store.clone(), lease)
-    };
-
-    let system = cluster.system("carts").shards(64).warm_up(STORE_TIMEOUT).grace(STORE_TIMEOUT);
-    let shards = system.run(handler).await?;
-    Ok(Shop { cluster, shards, open })
+    let shards = optional_var("SHARDS").map_or(Ok(64), |text| text.parse())?;
+    let system = cluster.system("carts").shards(shards).warm_up(STORE_TIMEOUT).grace(STORE_TIMEOUT);
+    let carts = system.serve(load, save).await?;
+    Ok(Shop { cluster, carts })
 }
 
 #[tokio::main]

@@ -194,8 +194,7 @@ fn hash(local: &Local, n: usize) -> Option<String> {
     text.lines().find(|line| line.starts_with("flip_config_info")).map(str::to_owned)
 }
 
-/// Returns whether the first two daemons log nothing for a while. Their metrics would tell more,
-/// but with 100,000 items a scrape stalls a daemon, which then announces its items again.
+/// Returns whether the first two daemons log nothing for a while.
 fn are_idle(local: &Local) -> bool {
     const QUIET_PERIOD: Duration = Duration::from_secs(3);
 

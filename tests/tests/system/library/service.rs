@@ -1,5 +1,5 @@
-//! `flip-cluster/examples/service.rs` through the three rolling updates that change its secret, and
-//! with a log that blocks.
+//! `flip-cluster/examples/service.rs` through rolling updates under a steady load, and with a log
+//! that blocks.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -120,6 +120,90 @@ fn so_do_those_of_ten_pods_whose_shards_take_a_second_to_load() {
 }
 
 #[test]
+#[ignore = "long"]
+fn among_ten_pods_a_good_release_moves_each_shard_once_and_a_bad_one_stops() {
+    const PODS: usize = 10;
+    const SHARDS: usize = 256;
+    let mut processes = Processes::new().unwrap();
+    let start = |processes: &mut Processes, n: usize, seeds: &[usize], load_ms: &str| {
+        let mut command = command(processes, n, seeds, SECRETS[0], Duration::ZERO);
+        command.env("SHARDS", SHARDS.to_string()).env("LOAD_MS", load_ms);
+        processes.start(&n.to_string(), command).unwrap();
+    };
+    let first = Vec::from_iter(0..PODS);
+    first.iter().for_each(|n| start(&mut processes, *n, &first, "300"));
+    first.iter().for_each(|n| await_ready(&processes, *n));
+
+    let backends = RwLock::new(first);
+    let (stop, sent, failed) = (AtomicBool::new(false), AtomicUsize::new(0), AtomicUsize::new(0));
+    let client = || {
+        while !stop.load(Ordering::Relaxed) {
+            let (number, backends) = (sent.fetch_add(1, Ordering::Relaxed), backends.read().unwrap());
+            let response =
+                send(backends[number % backends.len()], "PUT", &format!("/carts/{}", number % 4096), "");
+            failed.fetch_add(usize::from(response.is_err()), Ordering::Relaxed);
+            drop(backends);
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    };
+    let counts = || (sent.swap(0, Ordering::Relaxed), failed.swap(0, Ordering::Relaxed));
+
+    std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&stop);
+        for _ in 0..CLIENTS {
+            let lab = processes.lab.clone();
+            scope.spawn(move || lab.enter(HOST, client).unwrap());
+        }
+
+        let moves_before = count_moves(&processes, PODS);
+        for old in 0..PODS {
+            start(&mut processes, old + PODS, &Vec::from_iter(old..=old + PODS), "300");
+            await_ready(&processes, old + PODS);
+            *backends.write().unwrap() = Vec::from_iter(old + 1..=old + PODS);
+            processes.stop(&old.to_string(), Signal::TERM).unwrap();
+        }
+
+        let bad = 2 * PODS;
+        until("the shares are even", Duration::from_secs(60), String::new, || {
+            let loads: Vec<_> = (PODS..bad).map(|n| count_leases(&processes, n)).collect();
+            loads.iter().sum::<usize>() == SHARDS
+                && loads.iter().all(|load| (SHARDS / PODS..=SHARDS.div_ceil(PODS)).contains(load))
+                && count_moves(&processes, bad) >= moves_before + SHARDS
+        });
+        let moves = count_moves(&processes, bad) - moves_before;
+        let (good_sent, good_failed) = counts();
+
+        // This release cannot parse the variable, so each of its shards fails to load. It has until
+        // its third attempt.
+        start(&mut processes, bad, &Vec::from_iter(PODS..=bad), "never");
+        until("it has tried three shards", Duration::from_secs(60), String::new, || {
+            assert!(processes.lab.enter(HOST, || send(bad, "GET", "/ready", "")).unwrap().is_err());
+            processes.scratch.read(&format!("{bad}.log")).matches("has failed: invalid digit").count() >= 3
+        });
+        let (bad_sent, bad_failed) = counts();
+
+        println!("good release: {moves} moves, {good_failed} of {good_sent} requests failed");
+        println!("bad release: {bad_failed} of {bad_sent} requests failed");
+        assert!(good_failed == 0 && moves * 10 <= SHARDS * 11 && bad_failed * 100 <= bad_sent);
+        assert_eq!(warnings(&processes, bad), "");
+    });
+}
+
+/// Returns how many leases a member holds; zero if it has not joined.
+fn count_leases(processes: &Processes, member: usize) -> usize {
+    let metrics =
+        processes.lab.enter(HOST, || send(member, "GET", "/metrics", "")).unwrap().unwrap_or_default();
+    let sample = metrics.lines().find_map(|line| line.strip_prefix("flip_leases_held "));
+    sample.map_or(0, |count| count.parse().unwrap())
+}
+
+/// Returns how many items the first `count` members have taken.
+fn count_moves(processes: &Processes, count: usize) -> usize {
+    let logs = (0..count).map(|n| processes.scratch.read(&format!("{n}.log")));
+    logs.map(|log| log.matches("item is active here").count()).sum()
+}
+
+#[test]
 #[ignore = "system"]
 fn a_member_serves_and_leaves_although_nobody_reads_its_log() {
     // Under systemd, standard error is such a socket. This one is full from the start.
@@ -140,6 +224,22 @@ fn a_member_serves_and_leaves_although_nobody_reads_its_log() {
 
     member.signal(Signal::TERM).unwrap();
     assert!(member.wait(Duration::from_secs(60)).unwrap().success());
+}
+
+#[test]
+#[ignore = "system"]
+fn a_second_signal_does_not_wait_for_the_handlers() {
+    let mut processes = Processes::new().unwrap();
+    start(&mut processes, 0, &[0], SECRETS[0], Duration::from_secs(3600));
+    let log = || processes.scratch.read("0.log");
+    until("the shards are loading", Duration::from_secs(60), log, || count_leases(&processes, 0) > 0);
+
+    // The member takes the first signals for one.
+    until("it has ended", Duration::from_secs(60), log, || {
+        let has_ended = log().contains("a second signal came");
+        has_ended || processes.signal("0", Signal::TERM).is_err()
+    });
+    assert!(log().contains("a second signal came"), "{}", log());
 }
 
 /// Replaces each process three times, as a Deployment does: the new one has another address, and is

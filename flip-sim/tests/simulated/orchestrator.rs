@@ -211,6 +211,14 @@ fn a_member_that_has_flapped_is_ready_after_its_hold_down() {
     assert!(outcome.excuses.iter().any(|excuse| excuse.contains("hold-down")), "{:?}", outcome.excuses);
 }
 
+/// The verdict on a forgotten member hits the heir of its short id. Before the heir has heard of
+/// that, the member returns, and the short ids change again.
+#[test]
+fn a_member_accepts_a_mistaken_verdict_under_a_short_id_that_it_does_not_know() {
+    let outcome = OrchestratorCase::draw(3_005_155, &[]).run(false);
+    assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
+}
+
 /// These have mixed up a verdict, the facts of two members, and the files of two bootstraps.
 #[test]
 fn members_whose_ids_collide_keep_all_promises() {

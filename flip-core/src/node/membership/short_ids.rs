@@ -77,7 +77,13 @@ impl Membership {
     /// config of `sender`. This node cannot wait for the configs to agree: once it was declared
     /// down, it gets no config before it has accepted that verdict.
     pub(super) fn names_me_by_other_short_id(&self, cx: &Ctx, sender: usize, about: MemberId) -> bool {
-        about.generation == cx.generation
+        // A verdict that has hit this node by mistake has the generation of another server, which
+        // may be higher.
+        let is_about_other = |server: usize| self.view.get(server).generation == about.generation;
+        let is_mistaken =
+            about.generation > cx.generation && !cx.server_of(about).is_some_and(is_about_other);
+
+        (about.generation == cx.generation || is_mistaken)
             && !self.has_same_config(sender)
             && cx
                 .config

@@ -219,6 +219,13 @@ fn a_member_accepts_a_mistaken_verdict_under_a_short_id_that_it_does_not_know() 
     assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
 }
 
+/// Two servers return after a force, and yield. The one that its file lists keeps its catalog.
+#[test]
+fn a_server_that_has_yielded_does_not_rejoin_through_a_removed_one() {
+    let outcome = OrchestratorCase::draw(3_004_263, &[]).run(false);
+    assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
+}
+
 /// These have mixed up a verdict, the facts of two members, and the files of two bootstraps.
 #[test]
 fn members_whose_ids_collide_keep_all_promises() {

@@ -55,6 +55,12 @@ impl ReplicaManager {
             return JoinResponse::Refused { why: "the request has no server address".into(), again: false };
         };
 
+        // This catalog is not the cluster's, and only an operator can change that. A server that
+        // took it would believe that it has rejoined.
+        if base.members.is_removed() && !self.may_rejoin(&base.cx) {
+            return JoinResponse::Refused { why: "the cluster has removed this member".into(), again: true };
+        }
+
         // A server that is alone, but may be about to find its own cluster, admits nobody yet. Its
         // list of voters would otherwise replace that of the cluster.
         if self.may_still_find_cluster(base) || self.must_wait_for_rival(base, attempt, &id, addr) {

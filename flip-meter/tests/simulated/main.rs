@@ -77,7 +77,8 @@ async fn shards_cost_no_messages_at_rest() {
 async fn each_event_moves_the_fewest_shards_and_all_members_know_it_soon() {
     let (mut scenario, _) = cluster(12, 1_024).await;
 
-    for steps in ["join", "leave", "join:2", "kill", "kill-voter", "leave:3", "join:6"] {
+    // The joins come last: a join, a stop and a join are taken for a rolling update.
+    for steps in ["leave", "kill", "kill-voter", "leave:3", "join", "join:2", "join:6"] {
         let event = event(&mut scenario, steps).await;
         assert_few_moves(&event);
         assert!(event.known_s.unwrap() <= event.served_s.unwrap() + 0.5, "{steps}: {event:?}");

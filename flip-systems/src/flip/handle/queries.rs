@@ -42,8 +42,8 @@ impl Handle {
         }
     }
 
-    /// Like `status`, but of items that are alike and have no problem, it has only the first. It has
-    /// no summary.
+    /// Like `status`, but of items that are alike and have no problem, it has only the first. It
+    /// has no summary.
     #[doc(hidden)]
     pub async fn abridged_status(&self) -> Option<Arc<Status>> {
         self.request(|event_loop, driver| {

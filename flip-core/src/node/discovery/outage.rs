@@ -214,7 +214,7 @@ impl Outage {
         let LowerLayers { cx, members, .. } = base;
         // Under a CPU limit, each round may come right after a stall, and so miss the quorum that
         // this node has had in between.
-        let since = members.isolated_since.map_or(self.since, |at| at.max(self.since));
+        let since = members.last_quorum_change().map_or(self.since, |at| at.max(self.since));
 
         let alert = Alert::NoQuorum { missing: names(missing), listed };
         if cx.now.since(since) >= REPORT_DELAY && self.reported.as_ref() != Some(&alert) {

@@ -126,6 +126,11 @@ impl Membership {
         self.isolated_since.is_some_and(|since| cx.now.since(since) < cx.startup_grace())
     }
 
+    /// Returns when this node has last gained or lost its quorum.
+    pub(crate) fn last_quorum_change(&self) -> Option<Time> {
+        self.quorum_since.or(self.isolated_since)
+    }
+
     /// Starts a new session if this node has seen no quorum for a while. A machine that resumes
     /// from an old snapshot reuses old counters, and the others refuse its datagrams as replays.
     pub(crate) fn renew_session(&mut self, cx: &mut Ctx) {

@@ -112,7 +112,7 @@ pub(crate) struct Membership {
     /// False while all items of this server are addresses on dead links.
     is_link_up: bool,
     /// Since when this node has seen no quorum in its current session.
-    pub(crate) isolated_since: Option<Time>,
+    isolated_since: Option<Time>,
     stall_backoff: StallBackoff,
     pub(crate) has_quorum: bool,
     pub(crate) ever_had_quorum: bool,

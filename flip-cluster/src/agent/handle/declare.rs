@@ -22,7 +22,7 @@ use super::AgentHandle;
 use crate::agent::{DeclaredSystem, Request, SystemView};
 use crate::error::{Error, ErrorKind};
 
-/// What this process has written for its declarations.
+/// The state of the edits that this process has made for its declarations.
 #[derive(Default)]
 pub(super) struct Declarations {
     /// The systems whose edits may not have reached a majority. This member's own config may show

@@ -52,7 +52,7 @@ struct Report {
     state: ItemState,
 }
 
-/// What the items of a class have in common, besides their system.
+/// The properties that the items of a class share, besides their system.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ClassKey {
     report: Option<Report>,

@@ -61,7 +61,7 @@ impl Probation {
     }
 }
 
-/// What this member has shown in one system.
+/// The counts by which this member proves itself in one system.
 #[derive(Default)]
 struct SystemProgress {
     /// The number of items that it has to serve, unless they are broken.

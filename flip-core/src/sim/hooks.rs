@@ -31,9 +31,12 @@ impl SimWorld {
         });
         self.check_hook(index, item, &call);
         let host = &mut self.hosts[index];
-        host.hooks[item] =
-            Some(SimRunningHook { id: call.id, announces: call.action == HookAction::Announce });
         let mode = host.hook_trouble.filter(|(_, p)| self.rng.random_bool(*p)).map(|(mode, _)| mode);
+        host.hooks[item] = Some(SimRunningHook {
+            id: call.id,
+            announces: call.action == HookAction::Announce,
+            is_slow_down: call.action == HookAction::Down && mode == Some(HookMode::Slow),
+        });
         let quick = self.rng.random_range(Duration::from_micros(100)..Duration::from_millis(3));
         let host = &self.hosts[index];
         let timeout = host.clock.stretch(call.timeout);
@@ -182,6 +185,9 @@ impl SimWorld {
         let ended = u64::MAX - id;
         hooks[item] = hooks[item].map(|hook| SimRunningHook { id: ended, ..hook });
         self.note(Some(index), || format!("ends the hook of item {item}"));
+        // X6: this `down` is too slow for the lease.
+        let host = &mut self.hosts[index];
+        host.unanswered[item] |= host.hooks[item].is_some_and(|hook| hook.is_slow_down);
         // The driver reads the ends of hooks before datagrams.
         self.hosts[index].inbox.push_front(QueuedInput::HookEnded { item, ended, id });
     }

@@ -45,6 +45,7 @@ pub(super) struct SimRunningHook {
     pub(super) id: u64,
     /// True if it only announces, and changes nothing on the host.
     pub(super) announces: bool,
+    pub(super) is_slow_down: bool,
 }
 
 /// A machine that is asleep or paused.

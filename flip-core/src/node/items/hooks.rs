@@ -20,7 +20,7 @@ use std::time::Duration;
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
-use crate::config::{ReleaseMechanism, SystemKind};
+use crate::config::SystemKind;
 use crate::interface::Effect;
 use crate::io::{HookAction, HookCall, Lifetime};
 use crate::node::channel::ctx::NodeTimer;
@@ -78,7 +78,15 @@ impl Items {
             base.leases.record_hook_lifetime(&mut base.cx, at, lifetime);
         }
 
-        let timeout = self.hook_timeout(base, at, action);
+        let mut timeout = base.cx.config.hook_timeout(at.system);
+        if self.must_end_within_lease(base, at, action) {
+            if base.leases.lease_allows_holding(&base.cx, at, base.cx.now) {
+                self.table.item_mut(at).hooks.depends_on_renewals = true;
+            } else {
+                timeout = timeout.min(base.leases.down_hook_timeout(base.cx.now));
+            }
+        }
+
         let id = self.table.allocate_hook_id();
         self.table.hooks.insert(id, (at, action));
         self.table.queue.hook_started(at.system, action);
@@ -88,14 +96,13 @@ impl Items {
         base.cx.emit(Effect::Hook(call));
     }
 
-    /// Returns the timeout of a hook. A `down` hook of an item that needs a lease has to end before
-    /// the lease does.
-    pub(crate) fn hook_timeout(&self, base: &LowerLayers, at: ItemRef, action: HookAction) -> Duration {
-        let system = &base.cx.config.systems[at.system];
-        let timeout = system.hooks.timeout.unwrap_or(base.cx.config.timing.hook_timeout);
-        let must_end_before_lease =
-            base.needs_lease(at) && system.release == ReleaseMechanism::Hook && action == HookAction::Down;
-        if must_end_before_lease { timeout.min(base.leases.down_hook_timeout(base.cx.now)) } else { timeout }
+    /// Returns whether only the lease keeps other servers from the item while this hook runs. An
+    /// unclean item is protected by its flag, so its `down` gets the time that it needs.
+    fn must_end_within_lease(&self, base: &LowerLayers, at: ItemRef, action: HookAction) -> bool {
+        action == HookAction::Down
+            && base.needs_lease(at)
+            && !base.cx.released_by_kernel(at)
+            && self.local_state(at) != ItemState::Unclean
     }
 
     /// Handles the result of a hook: changes the state of its item, or schedules a retry.
@@ -110,6 +117,7 @@ impl Items {
         let hooks = &mut self.table.item_mut(at).hooks;
         debug_assert_eq!(hooks.running, Some(hook), "an item must know its running hook");
         hooks.running = None;
+        hooks.depends_on_renewals = false;
         let giving_up = std::mem::take(&mut hooks.giving_up);
         let requested_delay = hooks.requested_delay.take();
         let deferred_since = hooks.deferred_since.take();

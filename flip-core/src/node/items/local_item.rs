@@ -56,6 +56,8 @@ pub(crate) struct HookRuns {
     /// called again after that delay. If it succeeds, the delay is the interval of `observe`, the
     /// periodic call that checks whether the item is still here.
     pub(crate) requested_delay: Option<Duration>,
+    /// True while a `down` hook runs that has to be cancelled if the lease is not renewed.
+    pub(crate) depends_on_renewals: bool,
     /// Since when the `alive` hook has asked to be called later.
     pub(crate) deferred_since: Option<Time>,
     /// No hook starts before this time.

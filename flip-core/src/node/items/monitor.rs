@@ -23,7 +23,6 @@ use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::SystemKind;
-use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -92,7 +91,7 @@ impl Items {
 
         let id = base.cx.item_id(at);
         let interval = spread_interval(interval, id);
-        let timeout = self.hook_timeout(base, at, HookAction::Alive);
+        let timeout = base.cx.config.hook_timeout(at.system);
 
         let now = base.cx.now;
         let item = self.table.item_mut(at);

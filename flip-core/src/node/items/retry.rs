@@ -16,7 +16,6 @@ use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::{Time, millis};
-use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -60,7 +59,7 @@ impl Items {
         delay: Duration,
         since: Option<Time>,
     ) -> bool {
-        let timeout = self.hook_timeout(base, at, HookAction::Alive);
+        let timeout = base.cx.config.hook_timeout(at.system);
         let item = self.table.item_mut(at);
         let since = since.or(item.hooks.alive_started_at).unwrap_or(base.cx.now);
         if base.cx.now.since(since) >= timeout {

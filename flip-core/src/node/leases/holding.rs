@@ -21,7 +21,7 @@ use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::gossip::Gossip;
 use crate::node::leases::{NodeLeases, PendingClaim};
 use crate::node::membership::Membership;
-use crate::rules::lease::{Deadline, LeaseStatus, max_requested_lease};
+use crate::rules::lease::{Deadline, LeaseStatus, LeaseTerm, down_budget, hook_release_margin, max_requested_lease};
 
 impl NodeLeases {
     /// Returns until when this node may hold an item under its lease; none without a lease.
@@ -46,13 +46,18 @@ impl NodeLeases {
     }
 
     pub(super) fn margin(&self, is_released_by_hook: bool, now: Time) -> Duration {
-        self.holder.length(now) / if is_released_by_hook { 3 } else { 16 }
+        let length = self.holder.length(now);
+        if is_released_by_hook { hook_release_margin(length) } else { length / 16 }
     }
 
-    /// Returns how long the down hook of a leased item may run: less than the time left when it
-    /// starts.
+    /// Returns how long a `down` hook may run that begins without a safe lease.
     pub(crate) fn down_hook_timeout(&self, now: Time) -> Duration {
-        self.holder.length(now) / 4
+        down_budget(self.holder.length(now))
+    }
+
+    /// Returns the end and the length of an item's lease; none without a lease.
+    pub(crate) fn lease_term(&self, cx: &Ctx, at: ItemRef) -> Option<LeaseTerm> {
+        Some(LeaseTerm { until: self.lease_deadline(cx, at)?, length: self.holder.length(cx.now) })
     }
 
     /// Returns whether an item has the lease that it needs. True if it needs none.

@@ -21,6 +21,7 @@
 
 mod by_slot;
 mod clock_drift;
+mod down_hook;
 mod holder;
 mod item_index;
 mod kill_timer;
@@ -32,6 +33,8 @@ mod voter;
 use std::time::Duration;
 
 pub use clock_drift::ClockDriftMonitor;
+pub(crate) use down_hook::hook_release_margin;
+pub use down_hook::{LeaseTerm, down_budget, guard_heartbeat_interval, lease_for_down};
 pub use holder::{ClaimResponse, LeaseHolder};
 pub use item_index::ItemIndex;
 pub use kill_timer::{Deadline, KillSchedule, LeaseStatus};

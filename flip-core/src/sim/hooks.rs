@@ -109,9 +109,6 @@ impl SimWorld {
         if host.asleep.is_some() {
             self.hosts[index].held_up.push((id, item, up));
         } else if up {
-            // While its daemon is stopped, nobody can release it again.
-            let host = &mut self.hosts[index];
-            host.unanswered[item] |= host.frozen.is_some();
             self.install(index, item, None);
         } else {
             self.remove(index, item);

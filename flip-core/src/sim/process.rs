@@ -222,6 +222,7 @@ impl SimWorld {
             return;
         }
         let ends = host.addresses.iter().flatten().filter_map(KernelAddress::falls_silent).max();
+        self.excuse_guarded_items(index);
         if let Some(ends) = ends {
             self.excuse(index, ends.since(self.now) + Duration::from_millis(1), "X3");
         }
@@ -238,10 +239,7 @@ impl SimWorld {
             super::reached!("world: all servers are down");
         }
         self.checker.ended(index, self.now);
-        for item in 0..self.things.len() {
-            let host = &mut self.hosts[index];
-            host.unanswered[item] |= host.addresses[item].is_some();
-        }
+        self.guard_ended_daemon(index);
     }
 
     /// Stops a daemon like SIGSTOP. New messages wait in its socket.
@@ -256,10 +254,7 @@ impl SimWorld {
         if let Some(doing) = &mut self.hosts[index].doing {
             doing.interrupted = true;
         }
-        for item in 0..self.things.len() {
-            let host = &mut self.hosts[index];
-            host.unanswered[item] |= host.addresses[item].is_some();
-        }
+        self.guard_frozen_daemon(index, self.now + pause);
         self.ill(index);
         self.note(Some(index), || format!("frozen for {pause:?}"));
         self.queue.push(self.now + pause, WorldEvent::Thaw { host: index, token });

@@ -20,6 +20,10 @@ pub(super) enum WorldEvent {
     Go { host: usize },
     /// SIGCONT.
     Thaw { host: usize, token: u64 },
+    /// The guard has waited long enough for a frozen daemon.
+    GuardKills { host: usize, token: u64, thaw_at: Time },
+    /// The guard's `down` hooks end.
+    GuardReleases { host: usize, run_id: u64 },
     /// A machine wakes.
     Wakes { host: usize, late_us: u64, dies: bool },
     /// The kernel checks whether the lifetime of an address is over.

@@ -9,7 +9,9 @@ mod client;
 mod commands;
 mod config;
 mod daemon;
+mod guard;
 mod import;
+mod log;
 mod paths;
 mod shared;
 
@@ -21,8 +23,8 @@ use clap::{CommandFactory, FromArgMatches};
 
 use cli::{Cli, CliCommand, HookCommand, help, man};
 use commands::{
-    check, dc, demo, drain, edit, evict, export, freeze, hook, init, inspect, key, move_item, operate,
-    release, run, simulate, status, top, trial,
+    check, dc, demo, drain, edit, evict, executor, export, freeze, hook, init, inspect, key, move_item,
+    operate, release, run, simulate, status, top, trial,
 };
 use shared::outcome::{Failure, Outcome};
 
@@ -86,6 +88,8 @@ fn dispatch(cli: Cli) -> Outcome {
         Some(CliCommand::Announce(args)) => operate::announce(args),
         Some(CliCommand::ConfirmReleased(args)) => operate::confirm_released(args),
         Some(CliCommand::Release(args)) => release::run(&args),
+        Some(CliCommand::Guard(args)) => guard::run(&args),
+        Some(CliCommand::Executor) => executor::run(),
         Some(CliCommand::Key(command)) => key::run(command),
         Some(CliCommand::Hook(HookCommand::Run(args))) => hook::run(&args),
         Some(CliCommand::Demo(args)) => demo::run(&args),

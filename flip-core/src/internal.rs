@@ -9,6 +9,7 @@ pub use crate::config::names::check_system_names;
 pub use crate::config::nearest::nearest;
 pub use crate::config::reference::editions::{EDITIONS, sections_of};
 pub use crate::config::reference::kinds::{ValueKind, kinds_of};
+pub use crate::config::scripts::SCRIPT_FLAGS;
 pub use crate::embedded::{
     Declaration, DeclarationConflict, DeclarationKind, EditScope, ItemTurn, MemberOptions, MemberSettings,
     MemberTiming, is_shard_of, item_names, item_owner,
@@ -22,6 +23,7 @@ pub use crate::lifecycle::{
     NodeRun, Server, ServerFile, StoredMembership, StoredNodeState, WaitReason,
 };
 pub use crate::node::explain::gauges::HealthGauges;
+pub use crate::node::explain::hints::GUARD_PROBLEM;
 pub use crate::node::explain::partial_status::{ItemSelection, PartialStatus};
 pub use crate::node::explain::snapshot::StatusSnapshot;
 pub use crate::node::gossip::script_facts::{check_fact_limits, check_fact_name};

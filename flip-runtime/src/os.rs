@@ -33,3 +33,12 @@ pub fn describe_os_error(error: &(impl Display + ?Sized)) -> String {
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
+
+/// Returns the id that the kernel has drawn for this boot.
+///
+/// # Errors
+/// Without `/proc`.
+#[doc(hidden)]
+pub fn boot_id() -> io::Result<String> {
+    std::fs::read_to_string("/proc/sys/kernel/random/boot_id")
+}

@@ -5,12 +5,16 @@ pub use crate::linux::sys::return_memory;
 pub use crate::linux::{clock, privileges};
 #[cfg(feature = "ip")]
 pub use crate::linux::{host, interfaces};
+#[cfg(feature = "lua")]
+pub use crate::lua::saved::{SavedEngine, SavedItem};
 #[cfg(feature = "http")]
 pub use crate::net::etcd;
 #[cfg(feature = "tls")]
 pub use crate::net::tls;
 pub use crate::net::{join, lookup, tcp, udp, witness};
-pub use crate::process::{children, spawn_error, trust};
+pub use crate::process::hook_run::{HookMark, HookRun};
+pub use crate::process::launcher::UnitSandbox;
+pub use crate::process::{children, executor, spawn_error, trust};
 
 /// ARP and neighbour discovery.
 #[cfg(feature = "ip")]

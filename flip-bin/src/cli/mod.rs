@@ -267,12 +267,19 @@ pub enum CliCommand {
     ///
     /// Use after fixing the cause of the failure. Exit code: 0 done, 1 refused, 2 no daemon.
     Retry(ItemArgs),
-    /// Removes the addresses that a killed daemon left on this host.
+    /// Takes down what a killed daemon left on this host.
     ///
-    /// The service runs this command from `ExecStopPost=`. The addresses are identified by flip's
-    /// mark, so no daemon is required. Refuses to run while a daemon is running or suspended. Exit
-    /// code: 0 everything was removed, 1 something could not be removed, 3 a daemon is running.
+    /// Removes its addresses, and runs `down` for its `drop` items of scripts and programs. The
+    /// service runs this command from `ExecStopPost=`. Refuses to run while a daemon is running or
+    /// suspended. Exit code: 0 everything was removed, 1 something could not be removed, 3 a daemon
+    /// is running.
     Release(ReleaseArgs),
+    /// Takes the items of scripts down when their daemon dies or hangs. flip starts this by itself.
+    #[command(hide = true)]
+    Guard(GuardArgs),
+    /// Runs programs for the daemon, as the unit `flip-host@`.
+    #[command(hide = true)]
+    Executor,
     /// Reloads the config and the scripts, and restarts plugins that changed.
     ///
     /// All files are checked first: if one has an error, nothing changes, and the error is shown
@@ -360,7 +367,7 @@ pub struct ReleaseArgs {
     pub id: Option<String>,
     #[command(flatten)]
     pub state: StateArgs,
-    /// Removes the addresses even if a daemon is running. The daemon then restores them.
+    /// Removes the addresses even if a daemon is running. The daemon then restores them. Runs no hooks.
     #[arg(long)]
     pub force: bool,
     /// For `ExecStopPost=`: keeps the addresses if the daemon crashed after it had run for ten
@@ -368,6 +375,21 @@ pub struct ReleaseArgs {
     /// planned move (`finish`).
     #[arg(long)]
     pub unless_restarted: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct GuardArgs {
+    /// The server's directory in the state dir.
+    pub dir: PathBuf,
+    /// The daemon that sends heartbeats to standard input. Default: it has ended.
+    #[arg(long, value_name = "PID", value_parser = clap::value_parser!(i32).range(1..))]
+    pub daemon: Option<i32>,
+    /// Leaves a slow `down` to the daemon that is about to start.
+    #[arg(long)]
+    pub restart_follows: bool,
+    /// Format of the log on standard error.
+    #[arg(long, value_name = "FORMAT", default_value = "text")]
+    pub log: LogFormat,
 }
 
 #[derive(Debug, Args)]

@@ -6,6 +6,7 @@ pub(crate) mod demo;
 pub(crate) mod drain;
 pub(crate) mod edit;
 pub(crate) mod evict;
+pub(crate) mod executor;
 pub(crate) mod export;
 mod first_results;
 pub(crate) mod freeze;

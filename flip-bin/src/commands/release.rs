@@ -1,15 +1,19 @@
 //! `flip release`: removes the addresses that a dead daemon left on this host. It needs no daemon,
-//! because flip's addresses carry a mark in the kernel.
+//! because flip's addresses carry a mark in the kernel. For the items of scripts, it starts a
+//! [guard](crate::guard).
 //!
 //! systemd runs it from `ExecStopPost=` with `--unless-restarted`. That option keeps the addresses
 //! in two cases: if the config says so (`on_exit`), and if the daemon has crashed after a
 //! successful start, because systemd then restarts it.
 
+use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{ExitCode, ExitStatus};
+use std::sync::mpsc;
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
@@ -22,6 +26,7 @@ use rustix::fs::{FlockOperation, flock};
 use crate::cli::{ConfigArgs, ReleaseArgs};
 use crate::commands::output::print_line;
 use crate::config;
+use crate::guard::{self, files::GuardFiles};
 use crate::paths;
 use crate::shared::journal::{self, SyslogPriority};
 use crate::shared::outcome::{Failure, Outcome};
@@ -41,23 +46,73 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
     // With a usable config, only that server's addresses and folder are affected, else all are.
     let bundle = read_config(args);
     let dirs = match &bundle {
-        Some(bundle) => {
-            let dir = paths::server_dir(&state_dir, &bundle.config.my().id);
-            if args.unless_restarted && keeps_addresses_on_exit(bundle, &dir) {
-                return print_line("keeping the addresses, as configured by `on_exit`");
-            }
-            vec![dir]
-        }
+        Some(bundle) => vec![paths::server_dir(&state_dir, &bundle.config.my().id)],
         None => all_server_dirs(&state_dir),
     };
+    let keeps_on_exit = args.unless_restarted
+        && bundle.as_ref().is_some_and(|bundle| keeps_addresses_on_exit(bundle, &dirs[0]));
+    let restart_follows =
+        args.unless_restarted && has_crashed() && dirs.iter().any(|dir| survived_startup(dir));
 
-    if args.unless_restarted && has_crashed() && dirs.iter().any(|dir| survived_startup(dir)) {
-        return print_line("keeping the addresses: systemd will restart the daemon");
+    // The locks keep daemons from starting until this command exits.
+    let _locks = if args.force { Vec::new() } else { lock_out_daemons(&dirs, args.state.socket.as_deref())? };
+    let guards = Guards::start(if args.force { &[] } else { &dirs }, restart_follows);
+
+    // The restart waits for the guards. If that takes long, the others take the addresses over.
+    let restart_timeout =
+        bundle.as_ref().map_or(Duration::ZERO, |bundle| bundle.config.timing.ping_timeout / 4);
+    let addresses = if keeps_on_exit {
+        print_line("keeping the addresses, as configured by `on_exit`")
+    } else if restart_follows && guards.end_within(restart_timeout) {
+        print_line("keeping the addresses: systemd will restart the daemon")
+    } else {
+        remove_addresses(args, bundle.as_ref())
+    };
+
+    if guards.wait() { addresses } else { addresses.and(Ok(ExitCode::from(EXIT_INCOMPLETE))) }
+}
+
+/// The guards that take the items of scripts down, one for each server that has left some.
+struct Guards {
+    threads: Vec<JoinHandle<io::Result<ExitStatus>>>,
+    /// Is disconnected when all have ended.
+    running: mpsc::Receiver<Infallible>,
+}
+
+impl Guards {
+    fn start(dirs: &[PathBuf], restart_follows: bool) -> Self {
+        let (sender, running) = mpsc::channel();
+        let mut threads = Vec::new();
+        for files in
+            dirs.iter().map(|dir| GuardFiles::new(dir)).filter(|files| !files.recorded_items().is_empty())
+        {
+            let sender = sender.clone();
+            threads.push(std::thread::spawn(move || {
+                let _sender = sender;
+                guard::spawn_for_release(&files, &files.lock()?, restart_follows)?.wait()
+            }));
+        }
+        Self { threads, running }
     }
 
-    // These locks keep daemons from starting until this command exits.
-    let locks = if args.force { Vec::new() } else { lock_out_daemons(&dirs, args.state.socket.as_deref())? };
+    fn end_within(&self, timeout: Duration) -> bool {
+        self.running.recv_timeout(timeout) == Err(mpsc::RecvTimeoutError::Disconnected)
+    }
 
+    /// Returns whether all items are down.
+    fn wait(self) -> bool {
+        let mut are_all_down = true;
+        for result in self.threads.into_iter().map(JoinHandle::join) {
+            if let Ok(Err(error)) = &result {
+                journal::log(SyslogPriority::Error, &format!("error: cannot run the `down` hooks: {error}"));
+            }
+            are_all_down &= matches!(result, Ok(Ok(status)) if status.success());
+        }
+        are_all_down
+    }
+}
+
+fn remove_addresses(args: &ReleaseArgs, bundle: Option<&ConfigBundle>) -> Outcome {
     // Servers that share a host mark their addresses by their position among those servers.
     let position_on_host = bundle.map(|bundle| bundle.config.position_on_host());
     // `release_items` spares the connections that are still draining after a graceful stop.
@@ -65,7 +120,6 @@ pub fn run(args: &ReleaseArgs) -> Outcome {
     let found = release(position_on_host).context("cannot list the addresses of this host")?;
 
     let failures = print_results(&found)?;
-    drop(locks);
     Ok(ExitCode::from(if failures > 0 { EXIT_INCOMPLETE } else { 0 }))
 }
 

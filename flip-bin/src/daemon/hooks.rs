@@ -1,6 +1,6 @@
 //! The daemon's callbacks for the event loop: its implementation of `Program`. They connect the
 //! node to the log, plugins, the service manager and status watchers (API clients that stream the
-//! status). They are unrelated to the hooks that bring items up and down.
+//! status). They are not the hooks that bring items up and down.
 //!
 //! | callback | the loop calls it |
 //! | --- | --- |
@@ -8,6 +8,8 @@
 //! | `told` | for each event that the daemon itself has reported |
 //! | `asked` | for a request from another server, such as one for the outage log |
 //! | `picture` | to complete a status |
+//! | `config_applied` | for each new config |
+//! | `wrap_hook` | for each hook of an item |
 //! | `turn` | at the end of each turn |
 //! | `due` | to learn when the next turn is needed at the latest |
 //! | `left` | after the node has left the cluster |
@@ -20,19 +22,23 @@ use flip_core::event::Event;
 use flip_core::hint::OperatorHint;
 use flip_core::record::Record;
 use flip_core::status::Status;
-use flip_core::{Node, Time};
+use flip_core::{HookCall, Node, Time};
+use flip_systems::Handle;
 use flip_systems::flip::{Program, ProgramRequest};
-use flip_systems::internal::clock;
+use flip_systems::internal::{HookRun, clock};
 use flip_systems::lua::Plugins;
+use flip_systems::system::HookFuture;
 
 use super::federation::FederationHandle;
 use super::freeze_expiry;
+use super::guard::HookGuard;
 use super::host::HostMonitor;
 use super::outages::OutageRecorder;
 use super::plugin_events::plugin_event;
 use super::pool::PoolProblems;
 use super::privileges::RetainedPrivileges;
 use super::reload::ConfigKeyId;
+use super::sandbox::SandboxMonitor;
 use super::shutdown_progress::ShutdownProgress;
 use super::watchers::{DaemonDetails, StatusWatchers};
 use crate::shared::lock;
@@ -45,6 +51,9 @@ const EXIT_MARGIN: Duration = Duration::from_secs(5);
 
 /// The parts of the daemon that the event loop calls.
 pub struct DaemonHooks {
+    pub node: Handle,
+    pub guard: HookGuard,
+    pub sandbox: SandboxMonitor,
     pub storage_problems: StorageProblems,
     pub host_monitor: HostMonitor,
     pub pool_problems: PoolProblems,
@@ -74,7 +83,7 @@ pub struct OutdatedConfig {
 #[derive(Default)]
 pub struct TurnState {
     log: EventLogger,
-    /// The config has changed since `missing_privileges_hint` was computed.
+    /// The config has changed in this turn.
     config_changed: bool,
     /// A hint about privileges that the config needs and the daemon gave up.
     missing_privileges_hint: Option<String>,
@@ -91,7 +100,6 @@ impl Program for DaemonHooks {
             lock(plugins).notify(&event);
         }
 
-        self.state.config_changed |= matches!(event, Event::ConfigChanged { .. });
         self.recorder.handle_event(record);
         self.state.log.record(record, now);
     }
@@ -104,10 +112,28 @@ impl Program for DaemonHooks {
         self.recorder.handle_request(request);
     }
 
+    fn config_applied(&mut self) {
+        self.state.config_changed = true;
+    }
+
+    fn wrap_hook(&mut self, node: &Node, call: &HookCall, hook: HookFuture) -> HookFuture {
+        let config = self.node.config();
+        let system = &config.systems[call.item.system];
+        if !system.has_script() {
+            return hook;
+        }
+
+        let run = HookRun::begin();
+        let hook = self.sandbox.wrap_hook(system, call, Arc::clone(&run), hook);
+        let hook = self.guard.wrap_hook(node, &config, call, run.mark().clone(), hook);
+        Box::pin(run.scope(hook))
+    }
+
     fn due(&self) -> Option<Time> {
         let deadlines = [
             self.service.as_ref().map(ServiceNotifier::next_deadline),
             self.watchers.next_deadline(),
+            self.guard.next_deadline(),
             self.state.log.next_deadline(),
             self.state.shutdown_progress.report_at,
         ];
@@ -137,7 +163,9 @@ impl Program for DaemonHooks {
 
         if std::mem::take(&mut self.state.config_changed) {
             self.check_privileges(node);
+            self.guard.reconfigure(node, &self.node.config());
         }
+        self.guard.tick(node, now);
 
         self.state.checks_paused = node.model().checks_pause;
 
@@ -152,6 +180,7 @@ impl Program for DaemonHooks {
     fn left(&mut self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         let limit = self.plugin_stop_timeout;
         Box::pin(async move {
+            self.guard.finish().await;
             if let Some(plugins) = &self.plugins {
                 if let Some(service) = &mut self.service {
                     service.extend_timeout(limit + EXIT_MARGIN);

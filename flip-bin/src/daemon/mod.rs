@@ -17,10 +17,10 @@ pub mod api;
 mod etcd_discovery;
 pub mod federation;
 mod freeze_expiry;
+mod guard;
 mod hooks;
 mod host;
 mod join;
-mod log;
 mod outages;
 mod own_name;
 mod plugin_events;
@@ -28,6 +28,7 @@ mod pool;
 mod privileges;
 mod problems;
 mod reload;
+mod sandbox;
 mod shutdown_progress;
 mod signals;
 mod startup_wait;
@@ -55,6 +56,7 @@ use tracing_appender::non_blocking::WorkerGuard;
 
 use crate::cli::{ConfigArgs, DaemonArgs, LogFormat};
 use crate::config::{self, ConfigLoadError};
+use crate::log;
 use crate::paths::{self, DaemonPaths};
 use crate::shared::journal::{self, SyslogPriority};
 use crate::shared::keys::to_hex;
@@ -81,6 +83,7 @@ const PLACEHOLDER_HOST_NAMES: [&str; 4] = ["", "(none)", "localhost", "localhost
 
 /// Runs the daemon until it is stopped.
 pub fn run(config_file: PathBuf, args: DaemonArgs) -> Outcome {
+    sandbox::detect();
     let discovery = etcd_discovery::discover(&config_file, &args)?;
     let config_file = discovery.as_ref().map_or(config_file, |discovery| discovery.config.clone());
     let config_args = ConfigArgs { config: config_file, id: args.id.clone() };
@@ -111,7 +114,7 @@ pub fn run(config_file: PathBuf, args: DaemonArgs) -> Outcome {
 
     let runtime = crate::shared::runtime()?;
     let config_dir = config_args.config.parent().unwrap_or(Path::new(""));
-    let result = runtime.block_on(daemon.run(config_dir));
+    let result = runtime.block_on(daemon.run(config_dir, args.log));
     // Drop the remaining tasks first, then flush the log.
     runtime.shutdown_background();
     drop(log);
@@ -224,7 +227,7 @@ impl Daemon {
     }
 
     /// Starts the node, the API and the background tasks, and runs until the node stops.
-    async fn run(self, config_dir: &Path) -> Outcome {
+    async fn run(self, config_dir: &Path, log_format: LogFormat) -> Outcome {
         let Self { bundle, startup, paths, server, privileges, outdated_config, watched_items } = self;
         // The items matter more than the service manager, so start even if it is unreachable.
         let service = ServiceNotifier::from_environment().unwrap_or_else(|error| {
@@ -238,8 +241,10 @@ impl Daemon {
         privileges::log(&privileges.status);
 
         // The state from the previous run.
-        let restored = server.restore(&Host::default(), startup, bundle.local.clone()).await?;
+        let mut restored = server.restore(&Host::default(), startup, bundle.local.clone()).await?;
         let config = Arc::new(restored.setup.config.to_config());
+        restored.setup.host.leftovers = guard::take_leftovers(&paths.server_dir, &config)
+            .context("cannot take over the records of the previous daemon")?;
         let storage_problems = restored.store.as_ref().map(StateStore::problems).unwrap_or_default();
         if restored.setup.keys.as_ref().is_some_and(|keys| !keys.has(&config.key)) {
             warn_about_new_key(&config);
@@ -282,7 +287,11 @@ impl Daemon {
         let (status_sender, status_receiver) = watch::channel(None);
         let pool_problems = pool::PoolProblems::default();
         let new_id = Arc::new(OnceLock::new());
+        let guard = guard::HookGuard::new(&paths.server_dir, Arc::clone(&engine), log_format);
         let hooks = DaemonHooks {
+            node: node.clone(),
+            guard: guard.clone(),
+            sandbox: sandbox::SandboxMonitor::default(),
             storage_problems,
             host_monitor: host::HostMonitor::default(),
             pool_problems: pool_problems.clone(),
@@ -308,7 +317,7 @@ impl Daemon {
 
         // The tasks that need a started node.
         tokio::spawn(freeze_expiry::watch(node.clone()));
-        tokio::spawn(problems::watch(node.clone(), pool_problems.clone()));
+        tokio::spawn(problems::watch(node.clone(), pool_problems.clone(), guard));
         if let Some(federation) = &federation {
             tokio::spawn(federation.clone().run());
         }

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use super::fault::HookMode;
+use crate::base::time::Time;
 use crate::io::{Command, HookCall, StreamFault};
 
 /// One entry of the world's queue.

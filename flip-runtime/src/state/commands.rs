@@ -5,17 +5,17 @@
 use std::io;
 
 use super::{Context, StateDir};
+use crate::os::boot_id;
 
 /// Holds the id of the boot in which commands ran.
 const FILE_NAME: &str = "commands";
-const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
 impl StateDir {
     /// Notes that commands run. Nothing is written durably: if the machine crashes, so do the
     /// commands.
     pub fn record_commands_running(&self) -> io::Result<()> {
         let path = self.dir.join(FILE_NAME);
-        let boot = std::fs::read(BOOT_ID_PATH).with_context(|| format!("cannot read {BOOT_ID_PATH}"))?;
+        let boot = boot_id().with_context(|| "cannot read the boot id".to_owned())?;
         std::fs::write(&path, boot)
             .with_context(|| format!("cannot record running commands in {}", path.display()))
     }
@@ -24,8 +24,8 @@ impl StateDir {
     pub fn commands_may_be_running(&self) -> bool {
         let Ok(stored_boot) = std::fs::read(self.dir.join(FILE_NAME)) else { return false };
 
-        match std::fs::read(BOOT_ID_PATH) {
-            Ok(boot) => boot == stored_boot,
+        match boot_id() {
+            Ok(boot) => boot.as_bytes() == stored_boot,
             // Without the id, nothing shows that the machine has booted since.
             Err(_) => true,
         }

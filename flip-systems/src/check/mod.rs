@@ -19,7 +19,6 @@ mod postgres;
 mod tcp;
 
 use std::pin::Pin;
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,6 +29,7 @@ use flip_core::internal::text::one_line;
 use flip_core::io::CheckCall;
 
 use crate::process::external;
+use crate::process::launcher::Launcher;
 
 /// The future of a run of a script's `check` function.
 pub type ScriptRun = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
@@ -108,8 +108,10 @@ impl Checks {
             #[cfg(feature = "checks")]
             CheckKind::Http(http) => http::probe(http, check.tests_a_role()).await,
             CheckKind::Exec { command, args } => {
-                external::run_with_stdout(Stdio::piped(), command, args, &self.environment(call.check), "")
-                    .await?;
+                let wants_stdout = true;
+                let environment = self.environment(call.check);
+                let run = external::run_with_stdout(wants_stdout, command, args, &environment, "");
+                Launcher::of(&self.config.systems[call.check.system]).scope(run).await?;
                 Ok(())
             }
             CheckKind::Lua { script } => match &self.scripts {

@@ -15,6 +15,7 @@ mod bus;
 mod config_copies;
 mod events;
 mod hooks;
+mod host_access;
 mod requests;
 
 use std::collections::HashMap;
@@ -31,11 +32,12 @@ use flip_core::{CheckFault, Neighbour, Node, Time};
 use flip_runtime::driver::{Driver, Exit};
 use flip_runtime::environment::{Host, HostSockets};
 use flip_runtime::internal::{EffectHandler, RestoredNode};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use self::bus::BusOutput;
 use self::config_copies::ConfigCopies;
-use self::hooks::HookCompletion;
+use self::hooks::{HookCompletion, RunningHook};
+use self::host_access::HostAccess;
 use super::handle::{LifecycleRequest, LoopInbox, LoopRequest};
 use super::metrics::Metrics;
 use super::{Error, NodeExit, Program, ProgramRequest, StoreCallback, inspection};
@@ -133,8 +135,9 @@ pub(super) struct EventLoop {
     query_results: mpsc::UnboundedReceiver<Wakeup>,
     hook_sender: mpsc::UnboundedSender<HookCompletion>,
     hook_results: mpsc::UnboundedReceiver<HookCompletion>,
-    /// For the id of each running hook, the sender that cancels it.
-    running_hooks: HashMap<u64, oneshot::Sender<()>>,
+    /// By their ids.
+    running_hooks: HashMap<u64, RunningHook>,
+    host_access: HostAccess,
     own_address_sender: mpsc::UnboundedSender<bool>,
     /// Reports whether the host has the address from which the node sends.
     own_address: mpsc::UnboundedReceiver<bool>,
@@ -175,6 +178,7 @@ impl EventLoop {
             hook_sender,
             hook_results,
             running_hooks: HashMap::new(),
+            host_access: HostAccess::default(),
             own_address_sender,
             own_address,
             cached_status: None,
@@ -204,8 +208,10 @@ impl EventLoop {
         let RestoredNode { mut setup, store } = restored;
         let observed = self.systems.observe().await.map_err(Error::Observe)?;
         // Items that are here before any hook has run were left by an earlier run.
-        setup.host.leftovers =
-            observed.into_iter().filter(|(_, is_here)| *is_here).map(|(item, _)| item).collect();
+        setup
+            .host
+            .leftovers
+            .extend(observed.into_iter().filter(|(_, is_here)| *is_here).map(|(item, _)| item));
         setup.host.is_fenced = self.systems.is_fenced();
 
         let node = Node::restore(setup, clock::now());
@@ -215,6 +221,7 @@ impl EventLoop {
         while let Some((item, report)) = self.systems.try_next_report() {
             self.handle_report(&mut driver, item, report);
         }
+        self.check_host_access(&mut driver);
         #[cfg(feature = "ip")]
         tokio::spawn(own_address::watch(self.config.my().addr.ip(), self.own_address_sender.clone()));
 
@@ -385,6 +392,7 @@ impl EffectHandler for EventLoop {
             self.notifier.catch_up(&self.config, |item| driver.node.item_state(item));
         }
         self.update_commands(driver);
+        self.check_host_access(driver);
 
         driver.report(HostState::RunningCommands(self.commands.running_counts()));
         if let Some(connections) = self.systems.draining_connections() {
@@ -403,7 +411,9 @@ impl EffectHandler for EventLoop {
     }
 
     fn grace_period(&self) -> Duration {
-        self.commands.max_grace_period()
+        // A hook that began before the shutdown, such as the `down` of a drain, gets its time too.
+        let hook_timeout = self.running_hooks.values().map(|hook| hook.timeout).max().unwrap_or_default();
+        self.commands.max_grace_period() + hook_timeout.saturating_sub(self.config.timing.hook_timeout)
     }
 
     fn record_lag(&mut self, lag: Duration) {
@@ -476,6 +486,8 @@ impl EventLoop {
         self.inbox.set_config(&config);
         self.commands.configure(&config);
         self.notifier.config_changed();
+        self.host_access.config_changed();
+        self.program.config_applied();
         self.cached_status = None;
         self.config = config;
         self.sync_members(node);

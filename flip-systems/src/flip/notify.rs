@@ -25,6 +25,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::process::external;
+use crate::process::launcher::Launcher;
 use crate::system::program_hooks::{item_environment, reason};
 
 /// How many programs run at once.
@@ -70,6 +71,7 @@ struct ItemNotification {
     event: &'static str,
     item: String,
     environment: Vec<(&'static str, String)>,
+    launcher: Launcher,
     timeout: Duration,
 }
 
@@ -179,6 +181,7 @@ impl Notifier {
             event,
             item: item.name.clone(),
             environment,
+            launcher: Launcher::of(system),
             timeout: system.hooks.timeout.unwrap_or(config.timing.hook_timeout),
         };
 
@@ -206,9 +209,9 @@ impl Notifier {
 
 impl ItemNotification {
     async fn run(self) {
-        let Self { program, event, item, environment, timeout } = self;
+        let Self { program, event, item, environment, launcher, timeout } = self;
         let args = [&program.args[..], &[event.to_owned(), item.clone()]].concat();
-        let run = external::run(&program.path, &args, &environment, "");
+        let run = launcher.scope(external::run(&program.path, &args, &environment, ""));
 
         let timeout_message = format!("{program} timed out after {timeout:?}");
         let error = match external::with_timeout(timeout, &timeout_message, run).await {

@@ -19,7 +19,9 @@ use flip_core::event::Event;
 use flip_core::internal::stored::{StoredFlags, StoredKeys};
 use flip_core::record::Record;
 use flip_core::status::Status;
-use flip_core::{Node, Time};
+use flip_core::{HookCall, Node, Time};
+
+use crate::system::HookFuture;
 
 #[cfg(doc)]
 use super::{Builder, Flip, Handle};
@@ -97,6 +99,16 @@ pub trait Program: Send {
     /// ([`ask_program`](crate::net::join::ask_program)). Answer it with [`Handle::answer`], within
     /// a minute. The default leaves it without an answer.
     fn asked(&mut self, request: ProgramRequest) {}
+
+    /// Called when the positions of items may have changed.
+    #[doc(hidden)]
+    fn config_applied(&mut self) {}
+
+    /// Returns the future that runs in the place of a system's hook.
+    #[doc(hidden)]
+    fn wrap_hook(&mut self, node: &Node, call: &HookCall, hook: HookFuture) -> HookFuture {
+        hook
+    }
 
     /// Called at the end of each turn of the event loop, just before it waits.
     fn turn(&mut self, node: &Node, now: Time) {}

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use flip_core::config::{HANDLERS, RUN_HANDLERS, System as SystemSpec};
+use flip_core::config::{Config, HANDLERS, RUN_HANDLERS, System as SystemSpec};
 
 use crate::lua::{Engine, LuaPost, LuaSystem};
 use crate::run::RunSystem;
@@ -103,6 +103,13 @@ impl Registry {
     pub fn known(&self) -> impl Iterator<Item = &str> {
         let custom = self.names().filter(|pair| !HANDLERS.contains(pair));
         custom.flat_map(|(alive, down)| [alive, down]).chain(self.posts.keys().map(String::as_str))
+    }
+
+    /// Tells the scripts' engine where the programs of each system run.
+    pub(super) fn set_contexts(&self, config: &Config) {
+        if let Some(engine) = &self.lua {
+            engine.set_contexts(config);
+        }
     }
 
     /// Returns the system whose hooks are scripts or programs; none if a registered handler has it.

@@ -25,6 +25,10 @@ impl Engine {
         match self.0 {}
     }
 
+    pub(crate) fn set_contexts(&self, _: &Config) {
+        match self.0 {}
+    }
+
     pub(crate) fn rules(&self) -> Arc<dyn flip_core::internal::ScriptRules> {
         match self.0 {}
     }
@@ -129,6 +133,12 @@ pub(crate) mod script {
     pub struct Script {
         pub form: Form,
         pub never: Infallible,
+    }
+
+    impl Script {
+        pub(crate) fn flags(&self) -> &[String] {
+            match self.never {}
+        }
     }
 
     pub fn list(_: &Path) -> Vec<String> {

@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use flip_core::config::bounds::OBSERVE_INTERVAL;
+use flip_core::internal::SCRIPT_FLAGS;
 use mlua::thread::ThreadStatus;
 use mlua::{Function, IntoLuaMulti, MultiValue, Table, Value};
 
@@ -46,6 +47,8 @@ pub(super) struct ScriptDeclarations {
     pub(super) observe_interval: Option<Duration>,
     /// How often it wants `preflight` to be called.
     pub(super) preflight_interval: Option<Duration>,
+    /// Those of `SCRIPT_FLAGS` that it sets.
+    pub(super) flags: Vec<String>,
 }
 
 /// A state in which the functions of flip have no effect, and which runs on the caller's thread.
@@ -121,10 +124,12 @@ pub(super) fn inspect(script: &Script) -> ChunkResult {
     run.sandbox.meter.finish();
 
     let functions = function_names(table);
+    let is_set = |flag: &&str| matches!(table.raw_get(*flag), Ok(Value::Boolean(true)));
     let declarations = ScriptDeclarations {
         settings: table.raw_get("settings").ok().flatten(),
         observe_interval: interval(table, "observe_interval"),
         preflight_interval: interval(table, "preflight_interval"),
+        flags: SCRIPT_FLAGS.into_iter().filter(is_set).map(str::to_owned).collect(),
     };
     ChunkResult::Table { functions, declarations }
 }

@@ -9,8 +9,9 @@ mod context;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use flip_core::config::Config;
+use flip_core::config::{Config, HookContext};
 use flip_core::internal::ScriptRules;
+use flip_runtime::os::lock;
 use serde_json::Map;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
@@ -23,6 +24,7 @@ use super::limits::ScriptLimits;
 use super::recording::Recording;
 use super::script::{Script, Scripts};
 use super::validation;
+use crate::process::hook_run::HookRun;
 use crate::system::token::{fencing_token, with_token};
 
 /// The function of a script to call.
@@ -246,8 +248,16 @@ impl Engine {
         self.reloads.send_replace(());
     }
 
+    /// Runs the programs of scripts in the context that this config gives their system.
+    #[doc(hidden)]
+    pub fn set_contexts(&self, config: &Config) {
+        let on_host = config.systems.iter().filter(|system| system.hooks.context == HookContext::Host);
+        *lock(&self.shared.host_systems) = on_host.map(|system| system.name.clone()).collect();
+    }
+
     /// Returns a channel that changes whenever the scripts are replaced.
-    pub(super) fn reloads(&self) -> watch::Receiver<()> {
+    #[doc(hidden)]
+    pub fn reloads(&self) -> watch::Receiver<()> {
         self.reloads.subscribe()
     }
 
@@ -303,8 +313,8 @@ impl Engine {
         // Dropping the set aborts its task.
         let mut task = JoinSet::new();
         if let Some(runtime) = &self.runtime {
-            // The fencing token is task-local, so it has to be handed on to the new task.
-            task.spawn_on(with_token(fencing_token(), work), runtime.handle());
+            // The fencing token and the run are task-local, so they have to be handed on.
+            task.spawn_on(with_token(fencing_token(), HookRun::inherit(work)), runtime.handle());
         }
 
         async move {

@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
+use serde::{Deserialize, Serialize};
+
 use super::lint;
 use super::script::Script;
 
@@ -17,13 +19,16 @@ macro_rules! sources {
 
 const MODULES: [(&str, &str); 6] =
     sources!("library": "api", "aws_api", "encode", "ip_range", "kube_api", "xml");
-pub(super) const SCRIPTS: [(&str, &str); 5] =
-    sources!("built_in": "aws", "hetzner_cloud", "hetzner_failover", "kubernetes", "route53");
+pub(super) const SCRIPTS: [(&str, &str); 7] = sources!("built_in": "aws", "hetzner_cloud", "hetzner_failover", "kubernetes", "ocf", "route53", "systemd");
+
+/// The parts of the scripts `ocf` and `systemd`. Their interface may change in any release.
+const SERVICE_MODULES: [(&str, &str); 3] = sources!("library": "ocf_agent", "resource_group", "systemd_unit");
 
 /// The prefix of a name that means a built-in module, whatever the folder of scripts has.
 pub(super) const BUILT_IN_PREFIX: &str = "@flip/";
 
 /// The source of a script or a module.
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Source {
     /// The path as messages show it.
     pub(super) file: String,
@@ -71,6 +76,8 @@ fn find_module(name: &str, read: SourceReader<'_>) -> Result<Option<Source>, Str
 }
 
 fn built_in_module(name: &str) -> Option<Source> {
-    let (_, text) = MODULES.iter().find(|(known, _)| *known == name)?;
+    // A script may extend a built-in one.
+    let (_, text) =
+        MODULES.iter().chain(&SERVICE_MODULES).chain(&SCRIPTS).find(|(known, _)| *known == name)?;
     Some(Source { file: format!("{BUILT_IN_PREFIX}{name}"), text: (*text).to_owned() })
 }

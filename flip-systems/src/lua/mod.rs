@@ -41,6 +41,7 @@ mod preflight;
 #[doc(hidden)]
 pub mod recording;
 mod sandbox;
+pub(crate) mod saved;
 pub mod script;
 pub(crate) mod settings;
 mod validation;

@@ -49,6 +49,9 @@ pub struct Script {
     /// The standard libraries that the script and its modules need.
     pub(super) libraries: StdLib,
     pub(super) modules: Arc<Modules>,
+    /// The files from which it was compiled, by name: its own, and those of its modules. Empty unless
+    /// it was read from a directory.
+    pub(super) files: BTreeMap<String, Source>,
     /// A hook function that the script defines but does not return.
     unreturned_hook: Option<&'static str>,
     /// Hints for lines that use a function which the sandbox lacks, by line number.
@@ -80,7 +83,7 @@ impl Script {
         Self::compile_with(name, decode(file.to_owned(), text)?, &|_| Ok(None))
     }
 
-    fn compile_with(name: &str, source: Source, read: SourceReader<'_>) -> Result<Self, String> {
+    pub(super) fn compile_with(name: &str, source: Source, read: SourceReader<'_>) -> Result<Self, String> {
         let bytecode = compile_source(&source)?;
         let Source { file, text } = source;
 
@@ -101,6 +104,7 @@ impl Script {
             declarations: ScriptDeclarations::default(),
             libraries,
             modules: Arc::new(modules),
+            files: BTreeMap::new(),
             unreturned_hook: None,
             hints: lint::hints_by_line(&text),
         };
@@ -156,6 +160,11 @@ impl Script {
     #[must_use]
     pub fn size(&self) -> usize {
         size_of::<Self>() + self.name.capacity() + self.file.capacity() + self.bytecode.capacity()
+    }
+
+    /// Returns the flags that its table sets, such as `runs_services`.
+    pub(crate) fn flags(&self) -> &[String] {
+        &self.declarations.flags
     }
 
     pub(super) fn has_function(&self, name: &str) -> bool {

@@ -7,7 +7,7 @@
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
-use std::process::{ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -72,13 +72,14 @@ pub(crate) async fn run(
     environment: &[(&'static str, String)],
     input: &str,
 ) -> Result<Option<String>, CheckFault> {
-    run_with_stdout(Stdio::null(), command, args, environment, input).await
+    let wants_stdout = false;
+    run_with_stdout(wants_stdout, command, args, environment, input).await
 }
 
-/// Like [`run`]. If `stdout` is a pipe, its last line is the reason when standard error has none:
+/// Like [`run`]. With `wants_stdout`, its last line is the reason when standard error has none:
 /// that is where monitoring plugins write it.
 pub(crate) async fn run_with_stdout(
-    stdout: Stdio,
+    wants_stdout: bool,
     command: &str,
     args: &[String],
     environment: &[(&'static str, String)],
@@ -91,9 +92,13 @@ pub(crate) async fn run_with_stdout(
 
     let mut process = Command::new(command);
     process.env_remove(TOKEN_VARIABLE);
-    process.args(args).envs(environment.iter().cloned()).current_dir("/").stdout(stdout);
-    let options =
-        RunOptions { input: input.as_bytes(), drain_timeout: OUTPUT_DRAIN_TIMEOUT, run_key: Some(key) };
+    process.args(args).envs(environment.iter().cloned()).current_dir("/");
+    let options = RunOptions {
+        input: input.as_bytes(),
+        wants_stdout,
+        drain_timeout: OUTPUT_DRAIN_TIMEOUT,
+        run_key: Some(key),
+    };
 
     let stderr = STDERR_TAIL.try_with(OutputTail::clone).unwrap_or_default();
     let stdout = OutputTail::default();

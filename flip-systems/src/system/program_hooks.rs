@@ -7,11 +7,12 @@
 use std::future::ready;
 
 use flip_core::CheckFault;
-use flip_core::config::{Executable, HookPrograms, Item, System as Spec};
+use flip_core::config::{Executable, HookPrograms, System as Spec};
 use flip_core::event::Reason;
 use serde_json::{Map, Value, json};
 
 use crate::process::external;
+use crate::process::launcher::Launcher;
 use crate::system::{Context, HookFuture, ObserveFuture, System, fencing_token};
 
 /// A system whose hooks are programs.
@@ -31,17 +32,36 @@ impl ProgramSystem {
         let Some(item) = self.system.items.get(item) else {
             return Box::pin(ready(Err(format!("no item {item}"))));
         };
-        let reason = reason(context.reason);
-        let settings = merged_settings(&self.system.config, item);
+        let subject = ProgramSubject {
+            node: &self.node,
+            system: &self.system.name,
+            item: &item.name,
+            settings: merged_settings(&self.system.config, item.own.as_ref()),
+        };
+        Box::pin(Launcher::of(&self.system).scope(subject.run_hook(action, program, context)))
+    }
+}
 
+/// The item for which a program runs.
+pub(crate) struct ProgramSubject<'a> {
+    pub(crate) node: &'a str,
+    pub(crate) system: &'a str,
+    pub(crate) item: &'a str,
+    pub(crate) settings: Map<String, Value>,
+}
+
+impl ProgramSubject<'_> {
+    pub(crate) fn run_hook(self, action: &str, program: &Executable, context: &Context) -> HookFuture {
+        let Self { node, system, item, settings } = self;
+        let reason = reason(context.reason);
         let input = json!({
-            "action": action, "item": item.name, "config": settings,
-            "system": self.system.name, "node": self.node, "reason": reason,
+            "action": action, "item": item, "config": settings,
+            "system": system, "node": node, "reason": reason,
         })
         .to_string();
 
         let settings_json = Value::Object(settings).to_string();
-        let mut environment = item_environment(&self.node, &self.system.name, &item.name);
+        let mut environment = item_environment(node, system, item);
         environment.extend([
             ("FLIP_ACTION", action.to_owned()),
             ("FLIP_CONFIG", settings_json.clone()),
@@ -53,7 +73,7 @@ impl ProgramSystem {
         }
 
         let mut args = program.args.clone();
-        args.extend([item.name.clone(), settings_json]);
+        args.extend([item.to_owned(), settings_json]);
 
         let path = program.path.clone();
         Box::pin(async move {
@@ -100,9 +120,12 @@ pub(crate) fn item_environment(node: &str, system: &str, item: &str) -> Vec<(&'s
 }
 
 /// Returns the settings of a system, overridden by those in the item's own entry of the config.
-fn merged_settings(config: &Map<String, Value>, item: &Item) -> Map<String, Value> {
+pub(crate) fn merged_settings(
+    config: &Map<String, Value>,
+    own: Option<&Map<String, Value>>,
+) -> Map<String, Value> {
     let mut settings = config.clone();
-    for (key, value) in item.own.iter().flatten() {
+    for (key, value) in own.into_iter().flatten() {
         // `name` identifies the item, and `isolated` is flip's policy for it in a partition.
         // Neither is a setting of the program.
         if key != "name" && key != "isolated" {

@@ -5,6 +5,7 @@
 //! does a script get the results of its HTTP requests and programs from a recording, which
 //! `--record` makes.
 
+mod sandbox;
 mod standalone;
 
 use std::fs::File;
@@ -22,7 +23,7 @@ use flip_core::io::CheckCall;
 use flip_core::{Change, HookAction, HookCall, Lifetime, PostCall};
 use flip_systems::check::Checks;
 use flip_systems::flip::files::ConfigBundle;
-use flip_systems::internal::Systems;
+use flip_systems::internal::{Systems, UnitSandbox};
 use flip_systems::lua::limits::MAX_RECORDING_BYTES;
 use flip_systems::lua::recording::Recording;
 use flip_systems::lua::{
@@ -36,6 +37,7 @@ use crate::cli::{HookArg, HookRunArgs};
 use crate::commands::output::exit_with;
 use crate::config::{self, ConfigLoadError};
 use crate::shared::outcome::Outcome;
+use sandbox::TransientSandbox;
 use standalone::{StandaloneHost, StdoutLog};
 
 /// The hook could not run at all.
@@ -77,9 +79,18 @@ pub fn run(args: &HookRunArgs) -> Outcome {
     let host = Arc::new(StandaloneHost::new(Arc::clone(&config)));
     let setup = EngineSetup { host, log: Arc::new(StdoutLog), ..EngineSetup::of(&config, scripts) };
     let engine = Arc::new(Engine::new(setup)?);
+    engine.set_contexts(&config);
     if args.answers.is_some() || args.record.is_some() {
         engine.set_recording(Arc::clone(&recording));
     }
+
+    let _sandbox = match args.answers {
+        Some(_) => None,
+        None => TransientSandbox::enter(&args.config.config, &config).unwrap_or_else(|error| {
+            let _ = writeln!(io::stderr(), "warning: programs run outside of the unit's sandbox: {error:#}");
+            None
+        }),
+    };
 
     let spec = &config.systems[system];
     let item = spec.items.iter().position(|item| args.item.as_ref().is_some_and(|name| item.is_called(name)));
@@ -373,6 +384,10 @@ fn run_checks(config: &Arc<Config>, target: ItemRef, engine: Arc<Engine>) -> Out
 
 /// Warns that a program that works here may lack privileges in the daemon.
 fn print_privileges_note() -> io::Result<()> {
+    if UnitSandbox::is_declared() {
+        return Ok(());
+    }
+
     let note = "note: programs ran with the privileges of this shell. The daemon's systemd unit is more \
                 restrictive: see \"The unit\" in docs/install.md";
     writeln!(io::stderr(), "{note}")

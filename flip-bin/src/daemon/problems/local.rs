@@ -12,11 +12,13 @@ use std::sync::Arc;
 
 use flip_core::config::{Check, Config};
 use flip_core::event::ItemState;
+use flip_core::internal::GUARD_PROBLEM;
 use flip_core::status::{ItemStatus, POOL_PROBLEM_PREFIX, PREFLIGHT_CHECK, PROBLEMS_FACT, Status};
 use flip_systems::Handle;
 use flip_systems::lua::Host;
 
 use super::REPORT_DELAY;
+use crate::daemon::guard::HookGuard;
 use crate::daemon::pool::PoolProblems;
 use crate::shared::programs::missing_programs;
 
@@ -29,10 +31,12 @@ pub(super) async fn collect_problems(
     status: &Status,
     config: &Arc<Config>,
     pools: &PoolProblems,
+    guard: &HookGuard,
 ) -> BTreeMap<String, String> {
     let config_for_task = config.clone();
     let programs = tokio::task::spawn_blocking(move || missing_programs(&config_for_task));
     let mut problems = item_problems(status, config);
+    problems.extend(guard.problem(config).map(|why| (GUARD_PROBLEM.to_owned(), why)));
     problems.extend(programs.await.unwrap_or_default());
     // Pools come first, so that they are not cut off: other servers learn of a failing pool
     // only from its key here, and that key makes the cluster `degraded`.

@@ -22,6 +22,7 @@ use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use super::guard::HookGuard;
 use super::pool::PoolProblems;
 use local::{collect_problems, publish};
 
@@ -33,7 +34,7 @@ const BACKOFF_FACTOR: u32 = 30;
 const REPORT_DELAY: Duration = Duration::from_secs(10);
 
 /// Checks the status after events, until the node stops. `pools` has the errors of the pools.
-pub async fn watch(node: Handle, pools: PoolProblems) {
+pub async fn watch(node: Handle, pools: PoolProblems, guard: HookGuard) {
     let mut events = node.events();
     let mut published = BTreeMap::new();
     let mut standby = StandbyMonitor::default();
@@ -44,7 +45,7 @@ pub async fn watch(node: Handle, pools: PoolProblems) {
         let Some(status) = node.abridged_status().await else { return };
         let took = clock::now().since(began);
 
-        let problems = collect_problems(&status, &config, &pools).await;
+        let problems = collect_problems(&status, &config, &pools, &guard).await;
         if problems != published {
             publish(&node, &problems).await;
             published = problems;

@@ -3,4 +3,5 @@
 mod answers;
 mod lua;
 mod secrets;
+mod services;
 mod standby_scripts;

@@ -3,6 +3,7 @@
 mod checks;
 mod drain;
 mod first;
+mod guard;
 mod policies;
 mod run;
 mod run_page;

@@ -29,7 +29,7 @@ pub const EARLIER_RELEASES: [(&str, u16); 2] = [DOWNGRADE_TARGETS[0], DOWNGRADE_
 
 /// The keys that the first two builds of 0.1.0 lack. Each entry has the key's section in the config
 /// reference, its name, and the feature version that introduced it.
-const NEW_KEYS: [(&str, &str, u16); 22] = [
+const NEW_KEYS: [(&str, &str, u16); 23] = [
     ("first", "start", 3),
     ("first", "stop", 3),
     ("ip-items", "first", 3),
@@ -52,6 +52,7 @@ const NEW_KEYS: [(&str, &str, u16); 22] = [
     ("local", "join_systems", 5),
     ("local", "reload", 5),
     ("addresses", "label", 7),
+    ("systems", "context", 7),
 ];
 
 /// A kind of value that a key did not take from its beginning.

@@ -187,6 +187,7 @@ fn check_systems(root: &JsonNode, parsed: &ParsedConfig, scripts: &[NamedScript]
     for system in &parsed.cluster.systems {
         handlers::check(system, scripts, problems);
         hooks::check_cleanup_of_drop_items(system, parsed, problems);
+        hooks::check_services(system, scripts, problems);
         warnings::warn_job_settings(system, scripts, problems);
         scripts::warn_unused_observe_interval(system, scripts, problems);
     }
@@ -268,7 +269,7 @@ fn resolve_system(
         config: merge_settings([&parsed.cluster.config, &system.config, &parsed.servers[me].config]),
         items,
         release,
-        hooks: hooks::for_system(system, parsed),
+        hooks: hooks::for_system(system, parsed, scripts),
         orphan: if has_addresses { lifetime_after_daemon_death } else { None },
         arp_witness: system.arp_witness.as_ref().map(|given| given.value),
         checks: system.checks.clone(),

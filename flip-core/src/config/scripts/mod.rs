@@ -29,6 +29,12 @@ pub const DEFAULT_LUA_MEMORY_MIB: u32 = 64;
 /// The default of `lua_steps`: about 20 s of a busy loop.
 pub const DEFAULT_LUA_STEPS: u64 = 200_000_000;
 
+pub(super) const RUNS_SERVICES: &str = "runs_services";
+pub(super) const NEEDS_HOST: &str = "needs_host";
+/// The flags by which a script changes the defaults of its system. The caller of the loader lists
+/// those that a script sets among its functions.
+pub const SCRIPT_FLAGS: [&str; 2] = [RUNS_SERVICES, NEEDS_HOST];
+
 /// The permissions of scripts, and the plugins to run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LuaConfig {

@@ -22,6 +22,10 @@ use crate::node::items::base::LowerLayers;
 use crate::report::hint::{OperatorHint, StepPrecondition};
 use crate::wire::ring::key_id;
 
+/// The key under which a daemon reports that it may not take an item down in time. No name of a
+/// system has a space.
+pub const GUARD_PROBLEM: &str = "late down";
+
 impl Observer<'_> {
     /// Returns all hints, the most urgent first.
     pub(crate) fn hints(&self, now: Time) -> Vec<OperatorHint> {
@@ -41,6 +45,7 @@ impl Observer<'_> {
         hints.extend(self.items.external_copy_hint(self.base));
         hints.extend(self.manual_failback_hints());
         hints.extend(self.split_brain_hints());
+        hints.extend(self.late_down_hints());
         hints.extend(self.key_hint());
         hints.extend(self.undecryptable_hints(now));
         hints.extend(self.wrong_address_hints(now));
@@ -56,6 +61,23 @@ impl Observer<'_> {
             }
         }
         hints
+    }
+
+    /// Returns a hint for each server that may not take an item down before its lease ends.
+    fn late_down_hints(&self) -> Vec<OperatorHint> {
+        let config = &self.base.cx.config;
+        if !config.systems.iter().any(|system| system.has_script()) {
+            return Vec::new();
+        }
+
+        let hint_for = |server: usize| {
+            let problem = self.reported_problems(server).remove(GUARD_PROBLEM)?;
+            let id = &config.servers[server].id;
+            Some(OperatorHint::new(format!(
+                "if {id} is cut off or its daemon dies, an item may run on two servers: {problem}"
+            )))
+        };
+        (0..config.servers.len()).filter_map(hint_for).collect()
     }
 
     /// Returns a hint if this server was removed from the cluster.

@@ -21,7 +21,9 @@ use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::gossip::Gossip;
 use crate::node::leases::{NodeLeases, PendingClaim};
 use crate::node::membership::Membership;
-use crate::rules::lease::{Deadline, LeaseStatus, LeaseTerm, down_budget, hook_release_margin, max_requested_lease};
+use crate::rules::lease::{
+    Deadline, LeaseStatus, LeaseTerm, down_budget, hook_release_margin, max_requested_lease,
+};
 
 impl NodeLeases {
     /// Returns until when this node may hold an item under its lease; none without a lease.

@@ -41,6 +41,11 @@ pub(in crate::flip) struct HookCompletion {
     delay: Option<Duration>,
 }
 
+pub(super) struct RunningHook {
+    cancel: oneshot::Sender<()>,
+    pub(super) timeout: Duration,
+}
+
 impl EventLoop {
     /// Starts a hook, together with the steps that the item's commands need before and after it.
     pub(super) fn start_hook(&mut self, node: &Node, call: HookCall) {
@@ -51,7 +56,7 @@ impl EventLoop {
         self.metrics.hook_started(hook, &system.name, Some(call.action), clock::now());
 
         let (cancel, cancelled) = oneshot::channel();
-        self.running_hooks.insert(hook, cancel);
+        self.running_hooks.insert(hook, RunningHook { cancel, timeout: call.timeout });
 
         // These calls tell the `flip run` processes at once to stop or to start. Their futures only
         // wait for the result.
@@ -63,9 +68,11 @@ impl EventLoop {
 
         let prerequisite_stop = self.commands.prerequisite_stop_for(item, &call);
         let token = self.issue_hook_token(node, item, system.release);
+        let system_hook =
+            Box::pin(with_token(token, self.systems.run_after(call.clone(), prerequisites_ready)));
         let steps = HookSteps {
             commands_stopped,
-            system_hook: with_token(token, self.systems.run_after(call, prerequisites_ready)),
+            system_hook: self.program.wrap_hook(node, &call, system_hook),
             prerequisite_stop,
             is_lease_lost,
         };
@@ -90,7 +97,7 @@ impl EventLoop {
     }
 
     pub(super) fn cancel_hook(&mut self, hook: u64) {
-        if let Some(cancel) = self.running_hooks.remove(&hook) {
+        if let Some(RunningHook { cancel, .. }) = self.running_hooks.remove(&hook) {
             // The hook may have finished just now.
             let _ = cancel.send(());
         }

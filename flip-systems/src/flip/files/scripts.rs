@@ -11,7 +11,7 @@ use crate::lua::script::{self, Form};
 pub(super) enum ScriptLookup {
     /// The script's top-level code is the body of one hook.
     Body,
-    /// The script returns a table of functions with these names.
+    /// The script returns a table of functions and flags with these names.
     Functions(Vec<String>),
     /// There is no file at this path, and no built-in script of the name.
     Missing(String),
@@ -39,10 +39,12 @@ pub(super) fn load_script(dir: &Path, name: &str, scripts: &mut Scripts) -> Scri
         Err(why) => return ScriptLookup::Invalid(why),
     }
 
-    match scripts.get(name).map(|script| &script.form) {
-        None => ScriptLookup::Missing(dir.join(format!("{name}.lua")).display().to_string()),
-        Some(Form::Body) => ScriptLookup::Body,
-        Some(Form::Functions(names)) => ScriptLookup::Functions(names.clone()),
+    let Some(script) = scripts.get(name) else {
+        return ScriptLookup::Missing(dir.join(format!("{name}.lua")).display().to_string());
+    };
+    match &script.form {
+        Form::Body => ScriptLookup::Body,
+        Form::Functions(names) => ScriptLookup::Functions([names, script.flags()].concat()),
     }
 }
 

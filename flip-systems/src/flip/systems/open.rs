@@ -39,6 +39,7 @@ impl Systems {
     /// # Errors
     /// As [`Systems::open`].
     pub fn open_with(registry: &Registry, config: &Config) -> Result<Self, OpenError> {
+        registry.set_contexts(config);
         let mut systems = Self {
             table: SystemTable::new(config),
             posts: BTreeMap::new(),
@@ -83,6 +84,7 @@ impl Systems {
         let numbers = self.table.number_servers(config);
         self.bus.set_numbers(numbers);
         self.me = config.me;
+        registry.set_contexts(config);
 
         let failed_before = self.table.failed_systems();
         let InstanceChanges { to_open, obsolete } = self.table.apply_config(config);

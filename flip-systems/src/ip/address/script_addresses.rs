@@ -67,6 +67,11 @@ impl ScriptAddresses {
         self.manager.take_down(self.find_or_insert(net, interface)?, ConnectionsByAddress::new())
     }
 
+    /// Returns whether flip has added the address, in this run of the daemon or an earlier one.
+    pub(crate) fn has(&self, net: IpNet, interface: &str) -> Result<bool, String> {
+        Ok(self.manager.observe(&[self.find_or_insert(net, interface)?])? == [true])
+    }
+
     /// Announces the address again; it must be there. Needs a runtime.
     pub(crate) fn announce(&self, net: IpNet, interface: &str) -> Result<(), String> {
         let item = self.find_or_insert(net, interface)?;

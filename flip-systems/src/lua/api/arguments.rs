@@ -6,9 +6,9 @@ use std::time::Duration;
 use mlua::{Table, Value};
 
 use super::ApiResult;
-use crate::lua::limits;
 
 const MAX_STRING_PAIRS: usize = 256;
+const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Returns the bytes of a string or a number.
 pub(super) fn bytes(function: &str, value: &Value) -> ApiResult<Vec<u8>> {
@@ -27,7 +27,7 @@ pub(in crate::lua) fn text(function: &str, value: &Value) -> ApiResult<String> {
 
 /// Parses a number of milliseconds.
 pub(in crate::lua) fn millis(function: &str, value: &Value) -> ApiResult<Duration> {
-    const MAX_MILLIS: f64 = 365.0 * 24.0 * 3600.0 * 1000.0;
+    const MAX_MILLIS: f64 = MAX_DURATION.as_secs_f64() * 1000.0;
     let number = match value {
         #[expect(clippy::cast_precision_loss, reason = "a year of milliseconds is exact")]
         Value::Integer(number) => *number as f64,
@@ -47,10 +47,10 @@ pub(super) fn field(options: &Table, key: &str) -> ApiResult<Value> {
     options.get::<Value>(key).map_err(|error| error.to_string())
 }
 
-/// Returns the option `timeout`, or its default.
+/// Returns the option `timeout`. Without it, only the deadline of the script's call applies.
 pub(super) fn timeout(function: &str, options: Option<&Table>) -> ApiResult<Duration> {
-    let Some(options) = options else { return Ok(limits::DEFAULT_IO_TIMEOUT) };
-    Ok(optional_field(function, options, "timeout", millis)?.unwrap_or(limits::DEFAULT_IO_TIMEOUT))
+    let Some(options) = options else { return Ok(MAX_DURATION) };
+    Ok(optional_field(function, options, "timeout", millis)?.unwrap_or(MAX_DURATION))
 }
 
 /// Parses the option `key` of `function`, unless it is nil.

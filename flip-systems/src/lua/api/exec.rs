@@ -1,10 +1,10 @@
 //! `flip.exec`: runs a program for a script, without a shell, with limits on its time and output.
 
+use std::collections::VecDeque;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::PathBuf;
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use tokio::process::Command;
 use super::arguments::{bytes, field, optional_field, reject_unknown_keys, string_pairs, timeout};
 use super::{ApiContext, ApiResult};
 use crate::lua::limits::MAX_TEXT_BYTES;
+use crate::process::launcher::Launcher;
 use crate::process::runner::{self, RunError, RunOptions};
 
 /// See [`RunOptions::drain_timeout`].
@@ -24,6 +25,9 @@ pub(in crate::lua) struct ExecRequest {
     pub(in crate::lua) command: Command,
     pub(in crate::lua) stdin: Vec<u8>,
     pub(in crate::lua) timeout: Duration,
+    /// True to keep the end of an output that is too long, instead of failing.
+    keeps_tail: bool,
+    launcher: Launcher,
 }
 
 pub(in crate::lua) struct ExecOutput {
@@ -72,15 +76,18 @@ fn parse_request(
         other => return Err(format!("exec: expected a table of options, found {}", other.type_name())),
     };
     let mut stdin = Vec::new();
+    let mut keeps_tail = false;
     if let Some(options) = options {
-        reject_unknown_keys("exec", options, &["timeout", "stdin", "env"])?;
+        reject_unknown_keys("exec", options, &["timeout", "stdin", "env", "tail"])?;
         for (name, value) in string_pairs("exec: env", &field(options, "env")?)? {
             command.env(name, OsString::from_vec(value));
         }
         stdin = optional_field("exec", options, "stdin", bytes)?.unwrap_or_default();
+        keeps_tail = !matches!(field(options, "tail")?, Value::Nil | Value::Boolean(false));
     }
 
-    Ok(ExecRequest { command, stdin, timeout: timeout("exec", options)? })
+    let launcher = context.shared.launcher(&context.system);
+    Ok(ExecRequest { command, stdin, timeout: timeout("exec", options)?, keeps_tail, launcher })
 }
 
 /// A name without a slash is left to the search in `PATH`.
@@ -112,19 +119,20 @@ fn parse_arguments(args: &Value) -> ApiResult<Vec<OsString>> {
 
 /// Runs a process until it exits. Dropping the future kills its process group.
 pub(in crate::lua) async fn run(request: ExecRequest) -> Result<ExecOutput, String> {
-    let ExecRequest { mut command, stdin, timeout } = request;
+    let ExecRequest { mut command, stdin, timeout, keeps_tail, launcher } = request;
     let name = command.as_std().get_program().to_string_lossy().into_owned();
-    let options = RunOptions { input: &stdin, drain_timeout: OUTPUT_DRAIN_TIMEOUT, run_key: None };
+    let options =
+        RunOptions { input: &stdin, wants_stdout: true, drain_timeout: OUTPUT_DRAIN_TIMEOUT, run_key: None };
 
-    let mut stdout = Vec::new();
-    let mut stderr = Vec::new();
+    let mut stdout = VecDeque::new();
+    let mut stderr = VecDeque::new();
     let run = runner::run(
-        command.stdout(Stdio::piped()),
+        &mut command,
         options,
-        |chunk: &[u8]| append_output(&mut stdout, chunk),
-        |chunk: &[u8]| append_output(&mut stderr, chunk),
+        |chunk: &[u8]| append_output(&mut stdout, chunk, keeps_tail),
+        |chunk: &[u8]| append_output(&mut stderr, chunk, keeps_tail),
     );
-    let status = match tokio::time::timeout(timeout, run).await {
+    let status = match tokio::time::timeout(timeout, launcher.scope(run)).await {
         Ok(Ok(status)) => status,
         Ok(Err(RunError::NotStarted(why))) => return Err(format!("exec: {why}")),
         Ok(Err(RunError::Aborted(why))) => return Err(format!("exec: {name}: {why}")),
@@ -132,13 +140,17 @@ pub(in crate::lua) async fn run(request: ExecRequest) -> Result<ExecOutput, Stri
     };
 
     let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default());
-    Ok(ExecOutput { code, stdout, stderr })
+    Ok(ExecOutput { code, stdout: stdout.into(), stderr: stderr.into() })
 }
 
-fn append_output(output: &mut Vec<u8>, chunk: &[u8]) -> Result<(), String> {
-    if output.len() + chunk.len() > MAX_TEXT_BYTES {
-        return Err(format!("the output exceeds {MAX_TEXT_BYTES} bytes"));
+fn append_output(output: &mut VecDeque<u8>, chunk: &[u8], keeps_tail: bool) -> Result<(), String> {
+    output.extend(chunk);
+    let surplus = output.len().saturating_sub(MAX_TEXT_BYTES);
+    if surplus > 0 && !keeps_tail {
+        return Err(format!(
+            "the output exceeds {MAX_TEXT_BYTES} bytes; the option `tail` keeps only its end"
+        ));
     }
-    output.extend_from_slice(chunk);
+    output.drain(..surplus);
     Ok(())
 }

@@ -5,10 +5,12 @@
 //! A *recording* is a file of HTTP responses and program outputs, with which `flip hook run` tests
 //! a script without its provider. While a recording is *replayed*, pauses are skipped.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use flip_core::config::HookContext;
 use flip_runtime::os::lock;
 use mlua::StdLib;
 use tokio::sync::Semaphore;
@@ -23,6 +25,7 @@ use crate::lua::host::{Host, Log, ScriptLogLevel, ScriptLogLine};
 use crate::lua::limits::{self, ScriptLimits};
 use crate::lua::recording::Recording;
 use crate::lua::sandbox::{self, Sandbox};
+use crate::process::launcher::Launcher;
 
 /// Everything that calls share.
 pub(in crate::lua) struct EngineContext {
@@ -34,7 +37,9 @@ pub(in crate::lua) struct EngineContext {
     pub(in crate::lua) measure_cpu: bool,
     /// How many servers before this one in the config share its host. The mark on the addresses
     /// that this daemon adds is derived from it, which tells them from those of the other daemons.
-    siblings: usize,
+    pub(in crate::lua) siblings: usize,
+    /// The names of the systems with `"context": "host"`.
+    pub(in crate::lua) host_systems: Mutex<BTreeSet<String>>,
     addresses: OnceLock<Result<ScriptAddresses, String>>,
     /// The bytecode of `prelude.luau`, flip's own Lua code that sets up each new Lua interpreter.
     prelude: Vec<u8>,
@@ -61,6 +66,7 @@ impl EngineContext {
             node: setup.node.clone(),
             measure_cpu: setup.account,
             siblings: setup.siblings,
+            host_systems: Mutex::default(),
             addresses: OnceLock::new(),
             prelude: sandbox::compile_prelude()?,
             call_permits: Semaphore::new(limits::MAX_CONCURRENT_CALLS),
@@ -78,6 +84,12 @@ impl EngineContext {
         self.addresses.get_or_init(|| ScriptAddresses::open(self.siblings)).as_ref().map_err(Clone::clone)
     }
 
+    /// Returns the way to start the programs of a system's scripts.
+    pub(in crate::lua) fn launcher(&self, system: &str) -> Launcher {
+        let is_on_host = lock(&self.host_systems).contains(system);
+        Launcher::new(system, if is_on_host { HookContext::Host } else { HookContext::Daemon })
+    }
+
     /// Runs a call once, as soon as it gets a permit.
     pub(super) async fn execute(self: &Arc<Self>, call: &ScriptCall, entry: &EntryPoint) -> Attempt {
         let permits =
@@ -88,20 +100,21 @@ impl EngineContext {
     }
 
     /// Runs a call, and repeats it after a pause for as long as the script ends with `flip.later`.
-    /// No further attempt begins once the attempts and pauses add up to the call's timeout.
+    /// The attempts and pauses share the call's timeout.
     pub(super) async fn execute_with_retries(
         self: &Arc<Self>,
         call: &ScriptCall,
         entry: &EntryPoint,
     ) -> Attempt {
-        let mut spent = Duration::ZERO;
+        let mut call = call.clone();
         loop {
-            let attempt = self.execute(call, entry).await;
+            let attempt = self.execute(&call, entry).await;
             let Some(delay) = attempt.retry_after else { return attempt };
             let Ok(ScriptOutcome::No(why)) = &attempt.report.result else { return attempt };
 
-            spent += attempt.report.wall + delay;
-            if spent >= call.timeout || self.has_diverged_from_recording() {
+            let spent = attempt.report.wall + delay;
+            call.timeout = Duration::from_millis(call.timeout.saturating_sub(spent).as_millis() as u64);
+            if call.timeout.is_zero() || self.has_diverged_from_recording() {
                 return attempt;
             }
 

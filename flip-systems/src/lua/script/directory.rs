@@ -1,5 +1,7 @@
 //! Finds scripts by their names in one directory, and never reads a file outside of it.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fs::{DirEntry, File};
 use std::io::{self, Read};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -56,7 +58,13 @@ pub fn find(dir: &Path, name: &str) -> Result<Option<Script>, String> {
     }
 
     let Some(source) = read_source(dir, name)? else { return Ok(None) };
-    Script::compile_with(name, source, &|module| read_module(dir, module)).map(Some)
+    let files = RefCell::new(BTreeMap::from([(name.to_owned(), source.clone())]));
+    let script = Script::compile_with(name, source, &|module| {
+        let source = read_module(dir, module)?;
+        files.borrow_mut().extend(source.clone().map(|source| (module.to_owned(), source)));
+        Ok(source)
+    })?;
+    Ok(Some(Script { files: files.into_inner(), ..script }))
 }
 
 /// A module whose name is not valid counts as missing.

@@ -22,6 +22,7 @@
 
 mod fitness;
 mod hook_steps;
+mod unit;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +35,9 @@ use flip_core::internal::lease::LeaseStatus;
 
 use self::fitness::ReportedRunner;
 pub(crate) use self::hook_steps::PrerequisiteStop;
+use self::unit::{RunnerUnit, unit_name};
 use super::{CommandHandle, CommandKind, CommandRegistry, CommandTable, RegisteredCommand};
+use crate::process::launcher::Launcher;
 
 /// How long an item waits for its runner, which the service manager may be restarting.
 const RUNNER_RESTART_TIMEOUT: Duration = Duration::from_secs(5);
@@ -64,6 +67,7 @@ pub(super) struct Prerequisites {
     link_problem: Option<String>,
     /// The missing runner, as it was last reported to the node.
     reported: ReportedRunner,
+    unit: RunnerUnit,
 }
 
 /// The progress of a `flip run` with the prerequisites of its item.
@@ -108,8 +112,13 @@ impl CommandRegistry {
                 state.commands = Arc::clone(&entry.first);
                 state.is_ineligible = is_for_others || !entry.may_be_on(config.me);
                 state.reported = ReportedRunner::Unreported;
+                state.unit.launcher = Launcher::of(spec);
                 table.prerequisites.insert(entry.id, state);
             }
+        }
+
+        for removed in previous.into_values() {
+            removed.unit.stop(&removed.item_name);
         }
     }
 
@@ -241,6 +250,10 @@ impl Prerequisites {
     }
 
     fn missing_runner_message(&self) -> String {
+        if let Some(problem) = self.unit.launcher.problem() {
+            return problem;
+        }
+
         let name = shell_quote(&self.item_name);
         let unit = runner_unit(&self.item_name);
         format!(
@@ -249,19 +262,9 @@ impl Prerequisites {
     }
 }
 
-/// Returns the systemd unit of an item's runner, for a command line. The instance is escaped as
-/// by `systemd-escape`.
+/// Returns the systemd unit of an item's runner, for a command line.
 fn runner_unit(item: &str) -> String {
-    let mut unit = "flip-run@".to_owned();
-    for (at, byte) in item.bytes().enumerate() {
-        match byte {
-            b'/' => unit.push('-'),
-            b'.' if at > 0 => unit.push('.'),
-            b':' | b'_' | b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' => unit.push(char::from(byte)),
-            _ => unit.push_str(&format!("\\x{byte:02x}")),
-        }
-    }
-    shell_quote(&unit)
+    shell_quote(&unit_name(item))
 }
 
 #[cfg(test)]

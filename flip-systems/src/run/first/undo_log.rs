@@ -11,9 +11,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use flip_core::config::StartStopCommands;
+use flip_runtime::os::boot_id;
 use serde::{Deserialize, Serialize};
-
-const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
 /// The commands that have started and not stopped yet, in a file that outlives `flip run`.
 #[derive(Debug)]
@@ -41,7 +40,7 @@ impl UndoLog {
     /// # Errors
     /// If the boot id cannot be read.
     pub fn new(path: &Path) -> io::Result<Self> {
-        let boot = fs::read_to_string(BOOT_ID_PATH)?;
+        let boot = boot_id()?;
         Ok(Self { path: path.to_owned(), content: UndoLogContent { boot, ..UndoLogContent::default() } })
     }
 

@@ -15,7 +15,7 @@ export type Request = {
 \tca_file: string?, cert_file: string?, key_file: string?, lines: number?, proxy: string?,
 }
 export type Response = { status: number, headers: { [string]: string }, body: string }
-export type ExecOptions = { timeout: number?, stdin: string?, env: { [string]: string }? }
+export type ExecOptions = { timeout: number?, stdin: string?, env: { [string]: string }?, tail: boolean? }
 export type Member = {
 \tid: string, address: string, state: \"unknown\" | \"up\" | \"suspect\" | \"down\" | \"left\", is_self: boolean,
 \tarbiter: boolean, drained: boolean, inactive: { string }, generation: string,
@@ -27,6 +27,7 @@ export type Settings = { [string]: any }
 export type Hook = (item: any, config: Settings) -> ...any
 export type Script = {
 \tsettings: { string }?, observe_interval: number?, preflight_interval: number?,
+\truns_services: boolean?, needs_host: boolean?,
 \talive: Hook?, down: Hook?, observe: Hook?, announce: Hook?, preflight: Hook?, check: Hook?, post: Hook?,
 \titems: ((config: Settings, version: string?) -> ...any)?,
 \tvalidate_config: ((config: Settings, items: { Settings }) -> ...any)?,
@@ -171,7 +172,12 @@ const API: &[(&str, &str, &str)] = &[
     (
         "ip.add",
         "(address: string, interface: string) -> ()",
-        "Adds an IP address to an interface. Nothing removes it if the daemon dies. So it is better to list the address in the config, and name your script under the system's key [`via`](lua.md#addresses-with-a-script-via): flip then adds the address itself, and calls the script afterwards.",
+        "Adds an IP address to an interface. Only your `down` removes it. So it is better to list the address in the config, and name your script under the system's key [`via`](lua.md#addresses-with-a-script-via): flip then adds the address itself, and calls the script afterwards.",
+    ),
+    (
+        "ip.has",
+        "(address: string, interface: string) -> boolean",
+        "Returns whether flip has added the address.",
     ),
     ("ip.del", "(address: string, interface: string) -> ()", "Removes an IP address from an interface."),
     (
@@ -233,7 +239,8 @@ These fields of the types below need an explanation:
 
 | type | field | meaning |
 | --- | --- | --- |
-| `Request`, `ExecOptions` | `timeout` | How long the request or the program may take. The default is 10 s. |
+| `Request`, `ExecOptions` | `timeout` | How long the request or the program may take. The default is the time that the hook has left. |
+| `ExecOptions` | `tail` | Keeps the last 1 MiB of a longer output, instead of raising an error. |
 | `Request` | `method` | The default is `GET`. |
 | | `ca_file` | The certificates with which the server is verified. |
 | | `cert_file`, `key_file` | A client certificate and its key. |

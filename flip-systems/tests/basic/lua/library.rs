@@ -205,7 +205,7 @@ fn a_proxy_gets_its_own_login_and_tunnels_tls() {
 
 #[test]
 fn built_in_scripts_test_their_settings_and_their_standbys() {
-    for name in ["aws", "hetzner_cloud", "hetzner_failover", "kubernetes", "route53"] {
+    for name in ["aws", "hetzner_cloud", "hetzner_failover", "kubernetes", "ocf", "route53", "systemd"] {
         let script =
             Scripts::default().get(name).map(Arc::clone).unwrap_or_else(|| panic!("{name} does not compile"));
         assert!(matches!(script.form, script::Form::Functions(_)), "{name}");

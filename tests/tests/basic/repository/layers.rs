@@ -107,7 +107,7 @@ const FOLDERS: [Folder; 10] = [
     Folder {
         package: "flip-bin",
         path: &[],
-        layers: &["shared", "cli", "import paths", "client config", "daemon", "commands"],
+        layers: &["shared", "cli", "import log paths", "client config guard", "daemon", "commands"],
     },
     Folder {
         package: "flip-bin",

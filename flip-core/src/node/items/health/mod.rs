@@ -323,11 +323,11 @@ impl CheckTracker {
 }
 
 /// Returns the item that must be active on a server for a check to succeed there. That is the
-/// check's own item if it has commands that start its service on the holder (`first`), or else the
+/// check's own item if a script or `first` starts its service on the holder, or else the
 /// item whose address the check connects to. `item` is none for a check of the whole system. Only
 /// the holder runs such a check, and the other servers count as fit.
 fn required_item(system: &ModelSystem, item: Option<usize>, check: &Check) -> Option<usize> {
-    if item.is_some_and(|item| !system.items[item].first.is_empty()) {
+    if item.is_some_and(|item| system.hooks.runs_services || !system.items[item].first.is_empty()) {
         return item;
     }
 

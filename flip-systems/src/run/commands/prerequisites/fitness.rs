@@ -53,8 +53,12 @@ impl CommandRegistry {
             let has_runner = table
                 .runners(id)
                 .any(|runner| !matches!(runner.runner_progress, Some(PrerequisiteProgress::Failed(_))));
+            let is_connected = table.runners(id).next().is_some();
             let Some(state) = table.prerequisites.get_mut(&id) else { continue };
             state.record_runner_presence(has_runner, now);
+            if !is_connected && !state.is_ineligible {
+                state.unit.start_if_due(&state.item_name, now);
+            }
 
             let report = state.runner_report(status_of(id), now);
             if report == state.reported {

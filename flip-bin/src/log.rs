@@ -1,4 +1,4 @@
-//! The daemon's log, on standard error: as text, as JSON, or in the journal's format.
+//! The log of the daemon and its guard, on standard error: as text, as JSON, or in the journal's format.
 
 use std::fmt;
 use std::io::IsTerminal as _;

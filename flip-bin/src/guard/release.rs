@@ -1,0 +1,111 @@
+//! Takes down the items of a daemon that has ended, all at once.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use flip_core::Time;
+use flip_core::id::ItemId;
+use flip_core::internal::limits::{HOOK_FALL, INITIAL_HOOK_BACKOFF};
+use flip_systems::internal::{HookRun, UnitSandbox, clock};
+use flip_systems::lua::Engine;
+use tokio::task::JoinSet;
+
+use super::files::{GuardFiles, ItemRecord};
+
+struct Release {
+    files: GuardFiles,
+    engine: Engine,
+    /// Until this time, no other server has the items.
+    deadline: Time,
+    /// True if a new daemon waits for this process, and will repeat what fails here.
+    restart_follows: bool,
+}
+
+/// Returns whether all items are down.
+pub(super) async fn release_all(files: GuardFiles, restart_follows: bool) -> anyhow::Result<bool> {
+    let ids = files.recorded_items();
+    if ids.is_empty() {
+        return Ok(true);
+    }
+    let daemon = files.read_daemon().context("cannot read the saved scripts of the daemon")?;
+    let Some(daemon) = daemon else { return Ok(true) };
+    if daemon.is_sandboxed {
+        UnitSandbox::Inside.declare();
+    }
+
+    let mut records = Vec::new();
+    for id in ids.iter().copied() {
+        match files.read_item(id) {
+            Ok(record) => records.push((id, record)),
+            Err(error) => tracing::error!(%error, "cannot read the record of an item, which may still be up"),
+        }
+    }
+    // The programs in the host's context have ended with their connection to the daemon.
+    for mark in records.iter().filter_map(|(_, record)| record.unfinished.as_ref()) {
+        mark.kill_processes();
+    }
+
+    let now = clock::now();
+    let timeout = files.read_lease().and_then(|term| term.guard_down_timeout(now, restart_follows));
+    let engine = daemon.engine.restore(records.iter().map(|(_, record)| &record.item))?;
+    let release =
+        Arc::new(Release { files, engine, deadline: now + timeout.unwrap_or_default(), restart_follows });
+
+    let tasks: JoinSet<_> =
+        records.into_iter().map(|(id, record)| Arc::clone(&release).take_down(id, record)).collect();
+    Ok(tasks.join_all().await.into_iter().filter(|is_down| *is_down).count() == ids.len())
+}
+
+impl Release {
+    /// Returns whether the item is down.
+    async fn take_down(self: Arc<Self>, id: ItemId, mut record: ItemRecord) -> bool {
+        let system = record.item.system.clone();
+        let item = record.item.name.clone();
+        tracing::warn!(system, item, "the daemon has ended: taking its item down");
+
+        for _ in 0..HOOK_FALL {
+            let Err(error) = self.attempt(id, &mut record).await else {
+                tracing::info!(system, item, "the item is down");
+                // A record that stays only causes another `down`.
+                let _ = self.files.remove_item(id);
+                return true;
+            };
+
+            tracing::error!(system, item, error, "the item may still be up on this server");
+            if self.restart_follows {
+                break;
+            }
+            tokio::time::sleep(INITIAL_HOOK_BACKOFF).await;
+        }
+        false
+    }
+
+    async fn attempt(&self, id: ItemId, record: &mut ItemRecord) -> Result<(), String> {
+        let has_lease = self.time_left().is_some();
+        if !record.skips_observe(has_lease) {
+            // Most of the lease is for `down`.
+            let timeout =
+                self.time_left().map_or(record.item.timeout, |left| record.item.timeout.min(left / 4));
+            match record.item.present_part(&self.engine, timeout).await {
+                Ok(Some(part)) => record.item = part,
+                Ok(None) => return Ok(()),
+                // No other server has the item yet, so `down` can do no harm.
+                Err(_) if has_lease => {}
+                Err(error) => return Err(error),
+            }
+        }
+
+        // This process may be killed too. But a full disk must not keep the item up.
+        let run = HookRun::begin();
+        record.unfinished = Some(run.mark().clone());
+        let _ = self.files.write_item(id, record);
+
+        let timeout = record.item.timeout.min(self.time_left().unwrap_or(Duration::MAX));
+        run.scope(record.item.down(&self.engine, timeout)).await
+    }
+
+    fn time_left(&self) -> Option<Duration> {
+        Some(self.deadline.since(clock::now())).filter(|left| !left.is_zero())
+    }
+}

@@ -116,6 +116,7 @@ purpose() {
         ansible-playbook) echo "Ansible, to run the role of the examples" ;;
         tmux) echo "tmux, to try the terminal view" ;;
         */systemd) echo "systemd, to try the packages under it" ;;
+        */ocf/*) echo "Pacemaker's resource agents, to run them" ;;
         python3) echo "Python, for the tools that compare the API and make packages" ;;
         strip) echo "binutils, to take the symbols out of the packaged program" ;;
         setpriv) echo "util-linux, to run PostgreSQL without rights" ;;
@@ -216,6 +217,16 @@ need_postgres() {
     need_package setpriv util-linux || return 1
     need_service pg_ctlcluster postgresql postgresql || return 1
     need_service pgbouncer pgbouncer pgbouncer
+}
+
+# The agents, with the services that they run and the systemd below them.
+need_resource_agents() {
+    need_postgres || return 1
+    need_service nginx nginx-light nginx || return 1
+    need_package /lib/systemd/systemd systemd || return 1
+    need_package fuser psmisc || return 1
+    need_package ps procps || return 1
+    need_package /usr/lib/ocf/resource.d/heartbeat/pgsql resource-agents
 }
 
 # Prints in one line which Rust is needed and how to get it, unless cargo can build flip.

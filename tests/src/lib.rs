@@ -22,6 +22,8 @@ pub mod moves_bench;
 pub mod postgres;
 pub mod processes;
 pub mod rest_bench;
+pub mod services;
+pub mod services_bench;
 pub mod sites;
 pub mod sites_bench;
 pub mod spread;

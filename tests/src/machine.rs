@@ -5,8 +5,10 @@
 //! writes. If [`ROOT`] names a folder with a clean Debian, the layer is over that one.
 
 use std::io::{ErrorKind, Write as _};
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::time::Duration;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 
@@ -18,7 +20,7 @@ use crate::until::until;
 pub const ROOT: &str = "FLIP_MACHINE_ROOT";
 
 /// Mounts the root, and becomes systemd. `$0` is the name of the host, `$1` the root below the
-/// layer.
+/// layer, and `$2` the folder for `/shared`, if any.
 const BOOT: &str = r#"
 set -e
 mount --make-rprivate /
@@ -44,6 +46,10 @@ for folder in run tmp etc/systemd/system etc/flip var/lib/flip; do
     mount -t tmpfs -o mode=755 tmpfs $folder
 done
 chmod 1777 tmp
+if [ -n "$2" ]; then
+    mkdir -p shared
+    mount --bind "$2" shared
+fi
 hostname "$0"
 echo "$0" > etc/hostname
 # Without one this would be a first boot, which enables everything that is installed.
@@ -51,6 +57,8 @@ tr -d - < /proc/sys/kernel/random/uuid > etc/machine-id
 mkdir -p old
 pivot_root . old
 umount -l old
+# On a real host, systemd does this itself.
+mount --make-rshared /
 exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin container=flip /lib/systemd/systemd --system --unit=multi-user.target
 "#;
 
@@ -61,6 +69,34 @@ const LIMIT: Duration = Duration::from_secs(60);
 pub struct Machine {
     process: Process,
     init: u32,
+    _cgroup: Option<Cgroup>,
+}
+
+/// The root of a machine's cgroups. Without it, units of one name on all machines are one cgroup.
+struct Cgroup(PathBuf);
+
+impl Cgroup {
+    /// Returns none if this host has no cgroup2 that it may write to.
+    fn create() -> Option<Self> {
+        static COUNT: AtomicUsize = AtomicUsize::new(0);
+        let mounts = std::fs::read_to_string("/proc/mounts").ok()?;
+        let root = mounts.lines().find(|line| line.contains(" cgroup2 "))?.split(' ').nth(1)?;
+
+        let name = format!("flip-machine-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+        let path = Path::new(root).join(name);
+        std::fs::create_dir(&path).ok()?;
+        Some(Self(path))
+    }
+}
+
+impl Drop for Cgroup {
+    fn drop(&mut self) {
+        // It is busy until the last process of the machine has exited.
+        let end = Instant::now() + LIMIT;
+        while self.0.exists() && Instant::now() < end {
+            let _ = Command::new("find").arg(&self.0).args(["-type", "d", "-delete"]).output();
+        }
+    }
 }
 
 impl Machine {
@@ -69,10 +105,22 @@ impl Machine {
     /// # Errors
     /// When it does not start.
     pub fn boot(lab: &Lab, host: usize, name: &str) -> anyhow::Result<Self> {
+        Self::boot_sharing(lab, host, name, None)
+    }
+
+    /// Like [`Machine::boot`], with a folder of this host as `/shared`.
+    ///
+    /// # Errors
+    /// When it does not start.
+    pub fn boot_sharing(lab: &Lab, host: usize, name: &str, shared: Option<&Path>) -> anyhow::Result<Self> {
+        let cgroup = Cgroup::create();
+        let members = cgroup.as_ref().map_or("/dev/null".into(), |cgroup| cgroup.0.join("cgroup.procs"));
+
         let root = std::env::var(ROOT).unwrap_or_else(|_| "/".to_owned());
-        let mut command = lab.command(Who::Host(host), "unshare")?;
+        let mut command = lab.command(Who::Host(host), "sh")?;
+        command.args(["-c", r#"echo $$ >"$0"; exec unshare "$@""#]).arg(members);
         command.args(["--mount", "--pid", "--uts", "--ipc", "--cgroup", "--fork", "--kill-child"]);
-        command.args(["sh", "-c", BOOT, name, &root]);
+        command.args(["sh", "-c", BOOT, name, &root]).args(shared);
         command.stdin(Stdio::null()).stdout(Stdio::null());
         let process = lab.spawn(command)?;
         let children = format!("/proc/{0}/task/{0}/children", process.pid());
@@ -86,7 +134,7 @@ impl Machine {
                 init.is_some()
             },
         );
-        let machine = Self { process, init: init.context("it has just been there")? };
+        let machine = Self { process, init: init.context("it has just been there")?, _cgroup: cgroup };
         let is_up = || {
             let state = machine.run("systemctl is-system-running").map(|out| text(&out));
             state.is_ok_and(|state| ["running", "degraded"].contains(&state.trim()))
@@ -144,6 +192,15 @@ impl Machine {
     /// When the kernel refuses.
     pub fn power_off(mut self) -> anyhow::Result<()> {
         self.process.kill()
+    }
+
+    /// Stops all units in order, as before a reboot.
+    ///
+    /// # Errors
+    /// When that takes too long.
+    pub fn shut_down(mut self) -> anyhow::Result<()> {
+        self.run("systemctl start --no-block --job-mode=replace-irreversibly exit.target")?;
+        self.process.wait(LIMIT).map(drop)
     }
 
     fn enter(&self) -> Command {

@@ -15,6 +15,7 @@ use flip_tests::matrix::{self, Fault};
 use flip_tests::membership_bench;
 use flip_tests::moves_bench;
 use flip_tests::rest_bench;
+use flip_tests::services_bench;
 use flip_tests::sites_bench;
 use flip_tests::trial_bench;
 use flip_tests::vip_bench;
@@ -63,6 +64,18 @@ enum Command {
     Trial(Trial),
     /// Processor time and wake-ups of daemons at rest, with keepalived beside flip, in the same lab.
     Rest(Rest),
+    /// The outage of a database whose server loses power, with Pacemaker beside flip, in the same lab.
+    Services(Services),
+}
+
+#[derive(Args)]
+struct Services {
+    /// How often everything is done.
+    #[arg(long, default_value_t = 3)]
+    runs: usize,
+    /// The leases of flip.
+    #[arg(long, value_delimiter = ',', default_value = "20s")]
+    lease: Vec<String>,
 }
 
 #[derive(Args)]
@@ -327,6 +340,7 @@ fn main() -> anyhow::Result<()> {
                 failover::Options { runs: args.runs, kinds, what, span: Duration::from_secs(args.span) };
             failover::run(&options, &flip_binary()?)
         }
+        Command::Services(args) => services_bench::run(args.runs, &args.lease, &flip_binary()?),
         Command::Matrix(args) => {
             let all = || Fault::ALL.iter().map(|(_, fault)| *fault).collect();
             let options = matrix::Options {

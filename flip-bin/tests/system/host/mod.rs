@@ -1,6 +1,8 @@
 //! flip on a host: packages, privileges and the service manager.
 
+mod agents;
 mod ansible;
+mod context;
 mod init;
 mod install;
 mod privileges;

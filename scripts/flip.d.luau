@@ -71,8 +71,8 @@ declare flip: {
 	active: (active: boolean, reason: string) -> (),
 	--- In a plugin: calls `callback` every `ms`, which must be at least 10.
 	every: (ms: number, callback: () -> ()) -> (),
-	--- In a plugin: calls `callback` with the [details](lua.md#plugins) of each such event. The events are that an item comes `up` or goes `down`, that a server comes or goes (`view`), and that the plugin ends (`stop`).
-	on: (event: "up" | "down" | "view" | "stop", callback: (any) -> ()) -> (),
+	--- In a plugin: calls `callback` with the [details](lua.md#plugins) of each such event. The events are that an item comes `up` or goes `down`, that servers, facts or holders change (`view`), and that the plugin ends (`stop`).
+	on: (event: "up" | "down" | "view" | "stop", callback: (...any) -> ()) -> (),
 	--- Returns the value that this daemon has cached under `name`, if it is younger than `seconds`. Otherwise calls `make`, and caches and returns its result. Other callers wait for that result instead of calling `make` too. Nil is not cached. Above 32 MiB, the oldest value is evicted.
 	cached: <T>(name: string, seconds: number, make: (() -> T)?) -> T,
 	state: {

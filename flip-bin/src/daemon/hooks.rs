@@ -27,6 +27,7 @@ use flip_systems::Handle;
 use flip_systems::flip::{Program, ProgramRequest};
 use flip_systems::internal::{HookRun, clock};
 use flip_systems::lua::Plugins;
+use flip_systems::lua::plugin::PluginEvent;
 use flip_systems::system::HookFuture;
 
 use super::federation::FederationHandle;
@@ -89,6 +90,8 @@ pub struct TurnState {
     missing_privileges_hint: Option<String>,
     /// A freeze has paused the health checks.
     checks_paused: bool,
+    /// The revision of the node's facts of which plugins were told; none after an event.
+    plugin_revision: Option<u64>,
     shutdown_progress: ShutdownProgress,
 }
 
@@ -99,6 +102,7 @@ impl Program for DaemonHooks {
         {
             lock(plugins).notify(&event);
         }
+        self.state.plugin_revision = None;
 
         self.recorder.handle_event(record);
         self.state.log.record(record, now);
@@ -168,6 +172,14 @@ impl Program for DaemonHooks {
         self.guard.tick(node, now);
 
         self.state.checks_paused = node.model().checks_pause;
+
+        // The facts and the items of other servers change without an event.
+        if let Some(plugins) = &self.plugins
+            && self.state.plugin_revision != Some(node.facts_revision())
+        {
+            self.state.plugin_revision = Some(node.facts_revision());
+            lock(plugins).notify(&PluginEvent::View);
+        }
 
         if self.watchers.wants_snapshot() {
             let began = clock::now();

@@ -261,6 +261,7 @@ impl Daemon {
         let builder = builder.scripts(bundle.scripts)?;
         let engine = builder.engine().cloned().context("the script engine is not initialized")?;
         let plugins = start_plugins(&engine, &config)?;
+        let plugin_failures = problems::plugin_failures(plugins.as_deref());
 
         // `kept` makes the node refuse edits that need privileges which this process has dropped.
         let builder = builder.restored(restored).kept(privileges.plan.clone());
@@ -317,7 +318,7 @@ impl Daemon {
 
         // The tasks that need a started node.
         tokio::spawn(freeze_expiry::watch(node.clone()));
-        tokio::spawn(problems::watch(node.clone(), pool_problems.clone(), guard));
+        tokio::spawn(problems::watch(node.clone(), pool_problems.clone(), guard, plugin_failures));
         if let Some(federation) = &federation {
             tokio::spawn(federation.clone().run());
         }

@@ -1,7 +1,7 @@
 //! Translates the node's events into those that plugins (long-running Lua scripts) get.
 //!
 //! A plugin hears of an item twice: before its hook runs (`Will`), and afterwards (`Did`). `up`
-//! tells whether the item arrives or leaves. A change of any server's state is one `View` event.
+//! tells whether the item arrives or leaves.
 
 use flip_core::HookAction;
 use flip_core::event::{Event, ItemState, Reason};
@@ -31,9 +31,6 @@ pub fn plugin_event(event: &Event, record: &Record) -> Option<PluginEvent> {
         },
         Event::HookFailed { action, error, .. } => {
             item_event(*action != HookAction::Down, HookPhase::Did, Reason::HookFailed, Some(error.clone()))
-        }
-        Event::MemberUp { .. } | Event::MemberDown { .. } | Event::MemberLeft { .. } => {
-            Some(PluginEvent::View)
         }
         _ => None,
     }

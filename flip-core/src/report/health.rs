@@ -11,7 +11,7 @@
 use crate::base::event::ItemState;
 use crate::report::hint::{join_first_names, join_names, pluralize};
 use crate::report::status::{
-    ExposureCause, ItemStatus, MemberState, MemberStatus, POOL_PROBLEM_PREFIX, Status,
+    ExposureCause, ItemStatus, MemberState, MemberStatus, PLUGIN_PROBLEM_PREFIX, POOL_PROBLEM_PREFIX, Status,
 };
 
 /// Number of inconclusive checks in a row after which an item counts as unmonitored.
@@ -43,6 +43,9 @@ impl Status {
         let pools = self
             .failing_pools()
             .map(|(system, server)| format!("the pool of system {system} fails on {server}"));
+        let plugins = self
+            .reported_subjects(PLUGIN_PROBLEM_PREFIX)
+            .map(|(plugin, server)| format!("the plugin {plugin} fails on {server}"));
         // After its start, a voter grants no leases until all grants of its previous run have
         // expired.
         let leases = self.grants_in_ms.map(|left| {
@@ -65,6 +68,7 @@ impl Status {
             .chain(self.unmonitored_items())
             .chain(exposed.map(|exposed| exposed.text.clone()))
             .chain(pools)
+            .chain(plugins)
             .chain(leases)
     }
 
@@ -96,9 +100,14 @@ impl Status {
     /// Returns each system whose pool's script keeps failing, and the server that calls it.
     #[doc(hidden)]
     pub fn failing_pools(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.members.iter().filter(|member| member.state.is_up()).flat_map(|member| {
-            let systems = member.troubles.keys().filter_map(|key| key.strip_prefix(POOL_PROBLEM_PREFIX));
-            systems.map(|system| (system, member.id.as_str()))
+        self.reported_subjects(POOL_PROBLEM_PREFIX)
+    }
+
+    /// Returns the subject of each problem whose key has this prefix, and the server that reports it.
+    fn reported_subjects(&self, prefix: &'static str) -> impl Iterator<Item = (&str, &str)> {
+        self.members.iter().filter(|member| member.state.is_up()).flat_map(move |member| {
+            let subjects = member.troubles.keys().filter_map(move |key| key.strip_prefix(prefix));
+            subjects.map(|subject| (subject, member.id.as_str()))
         })
     }
 

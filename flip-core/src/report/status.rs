@@ -170,6 +170,10 @@ pub const PREFLIGHT_CHECK: &str = "preflight";
 #[doc(hidden)]
 pub const POOL_PROBLEM_PREFIX: &str = "pool of ";
 
+/// The beginning of the key under which a server reports a plugin that fails.
+#[doc(hidden)]
+pub const PLUGIN_PROBLEM_PREFIX: &str = "plugin ";
+
 /// A hint as data: a problem and its remedy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]

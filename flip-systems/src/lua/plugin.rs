@@ -2,22 +2,28 @@
 //!
 //! A plugin's state lives as long as the engine. Its functions run one after the other, each with a
 //! deadline of its own. If one takes too long or fails, the error is logged, and the plugin
-//! continues.
+//! continues. A plugin that cannot be loaded is tried again.
 //!
 //! This file has the daemon's end: `Plugins` starts one task per plugin, and sends it events.
 //! `instance.rs` is that task, `reload.rs` replaces it, and `callbacks.rs` has the functions by
-//! which a script registers its timers and handlers.
+//! which a script registers its timers and handlers. `view.rs` decides when it is told the state of
+//! the cluster, and `health.rs` whether it counts as failing.
 
 mod callbacks;
+mod health;
 mod instance;
 mod reload;
+mod view;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 pub(super) use self::callbacks::{PluginRegistry, create_function};
+use self::health::{FIRST_RETRY_DELAY, FailureSender, MAX_RETRY_DELAY, PluginHealth};
 use self::instance::Plugin;
 use super::engine::{Engine, EngineContext};
 use super::limits;
@@ -51,7 +57,7 @@ pub enum PluginEvent {
         /// The error, if it failed.
         error: Option<String>,
     },
-    /// The list of members changed (`view`).
+    /// The members, their facts or the holders of items may have changed (`view`).
     View,
 }
 
@@ -70,6 +76,8 @@ pub struct Plugins {
     running: Vec<RunningPlugin>,
     /// The time limit for each call of a handler or timer.
     timeout: Duration,
+    view_changes: watch::Sender<()>,
+    failures: FailureSender,
 }
 
 struct RunningPlugin {
@@ -85,10 +93,12 @@ struct RunningPlugin {
 /// The channel on which a plugin reports that its `stop` handlers have run.
 type StopReply = oneshot::Sender<()>;
 
-/// The receiving ends of a plugin's channels.
+/// A plugin's own ends of its channels.
 struct PluginInbox {
     events: mpsc::Receiver<PluginEvent>,
     stop_request: oneshot::Receiver<StopReply>,
+    view_changes: watch::Receiver<()>,
+    health: PluginHealth,
 }
 
 /// A plugin could not be loaded.
@@ -99,7 +109,7 @@ struct LoadFailure {
 }
 
 impl RunningPlugin {
-    fn new(script: &Arc<Script>) -> (Self, PluginInbox) {
+    fn new(script: &Arc<Script>, plugins: &Plugins) -> (Self, PluginInbox) {
         let (event_sender, events) = mpsc::channel(limits::PLUGIN_QUEUE_CAPACITY);
         let (stop, stop_request) = oneshot::channel();
 
@@ -109,7 +119,9 @@ impl RunningPlugin {
             stop: Some(stop),
             is_dropping_events: false,
         };
-        (running, PluginInbox { events, stop_request })
+        let view_changes = plugins.view_changes.subscribe();
+        let health = PluginHealth::new(&script.name, &plugins.failures);
+        (running, PluginInbox { events, stop_request, view_changes, health })
     }
 
     /// Asks the plugin to stop; returns `None` if it is not running.
@@ -127,19 +139,36 @@ impl Plugins {
     /// # Errors
     /// The name for which the engine has no script.
     pub fn start(engine: &Engine, names: &[String], timeout: Duration) -> Result<Self, String> {
-        let mut all = Vec::new();
+        let mut plugins = Self {
+            running: Vec::new(),
+            timeout,
+            view_changes: watch::Sender::default(),
+            failures: FailureSender::default(),
+        };
         for name in names {
             let script = engine.script(name).ok_or_else(|| name.clone())?;
-            let (running, inbox) = RunningPlugin::new(&script);
+            let (running, inbox) = RunningPlugin::new(&script, &plugins);
             engine.spawn(run_plugin(Arc::clone(&engine.shared), script, timeout, inbox, None));
-            all.push(running);
+            plugins.running.push(running);
         }
-        Ok(Self { running: all, timeout })
+        Ok(plugins)
+    }
+
+    /// Returns the error of each plugin that cannot be loaded or keeps failing, by its name.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn failures(&self) -> watch::Receiver<BTreeMap<String, String>> {
+        self.failures.subscribe()
     }
 
     /// Passes an event to all plugins. Never waits: a plugin that is too slow misses events, with a
     /// warning in the log.
     pub fn notify(&mut self, event: &PluginEvent) {
+        if *event == PluginEvent::View {
+            self.view_changes.send_replace(());
+            return;
+        }
+
         for plugin in &mut self.running {
             match plugin.events.try_send(event.clone()) {
                 Ok(()) => plugin.is_dropping_events = false,
@@ -147,8 +176,7 @@ impl Plugins {
                     plugin.is_dropping_events = true;
                     tracing::warn!(plugin = plugin.script.name, "the plugin is too slow: dropping events");
                 }
-                // Either the queue is still full, or the plugin could not be loaded. Both were
-                // logged before.
+                // The queue is still full, which was logged before, or the plugin has stopped.
                 Err(_) => {}
             }
         }
@@ -173,7 +201,7 @@ impl Plugins {
 }
 
 /// Loads a plugin and runs it until it is stopped. The result of loading goes to `loaded`; without
-/// that, a failure goes to the log.
+/// that, loading is repeated until it succeeds.
 async fn run_plugin(
     shared: Arc<EngineContext>,
     script: Arc<Script>,
@@ -188,19 +216,41 @@ async fn run_plugin(
         _ = &mut inbox.stop_request => return,
     }
 
-    match Plugin::load(shared, &script, timeout).await {
-        Ok(plugin) => {
-            if let Some(loaded) = loaded {
-                // The caller may be gone; the plugin runs anyway.
-                let _ = loaded.send(Ok(()));
-            }
-            plugin.run(inbox).await;
+    let mut retry_delay = FIRST_RETRY_DELAY;
+    let plugin = loop {
+        let error = match Plugin::load(Arc::clone(&shared), &script, timeout).await {
+            Ok(plugin) => break plugin,
+            Err(error) => error,
+        };
+        if let Some(loaded) = loaded {
+            let _ = loaded.send(Err(LoadFailure { why: error, inbox }));
+            return;
         }
-        Err(error) => match loaded {
-            Some(loaded) => {
-                let _ = loaded.send(Err(LoadFailure { why: error, inbox }));
-            }
-            None => tracing::error!(plugin = script.name, error, "cannot start the plugin"),
-        },
+
+        tracing::error!(plugin = script.name, error, "cannot start the plugin");
+        inbox.health.publish(Some(&error));
+        tokio::select! {
+            () = tokio::time::sleep(retry_delay) => {}
+            _ = &mut inbox.stop_request => return,
+        }
+        retry_delay = (2 * retry_delay).min(MAX_RETRY_DELAY);
+
+        // These events are out of date. The first `view` tells the plugin what has come of them.
+        while inbox.events.try_recv().is_ok() {}
+    };
+
+    inbox.health.publish(None);
+    if let Some(loaded) = loaded {
+        // The caller may be gone; the plugin runs anyway.
+        let _ = loaded.send(Ok(()));
+    }
+    plugin.run(inbox).await;
+}
+
+/// Waits until a deadline; forever without one.
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
+        None => std::future::pending().await,
     }
 }

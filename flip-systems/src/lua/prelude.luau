@@ -231,9 +231,9 @@ local function set_globals(globals)
 	context = globals
 end
 
-local function enter(f, argument)
+local function enter(f, ...)
 	main = running()
-	return f(argument)
+	return f(...)
 end
 
 return run, wait_location, set_globals, enter

@@ -1,5 +1,5 @@
-//! Collects and publishes this server's problems: short texts that say why an item, a program or a
-//! pool fails here. They are keyed by their subject:
+//! Collects and publishes this server's problems: short texts that say why an item, a program, a
+//! plugin or a pool fails here. They are keyed by their subject:
 //!
 //! ```text
 //! {"ip/web": "tcp 127.0.0.1:80: Connection refused"}
@@ -13,7 +13,9 @@ use std::sync::Arc;
 use flip_core::config::{Check, Config};
 use flip_core::event::ItemState;
 use flip_core::internal::GUARD_PROBLEM;
-use flip_core::status::{ItemStatus, POOL_PROBLEM_PREFIX, PREFLIGHT_CHECK, PROBLEMS_FACT, Status};
+use flip_core::status::{
+    ItemStatus, PLUGIN_PROBLEM_PREFIX, POOL_PROBLEM_PREFIX, PREFLIGHT_CHECK, PROBLEMS_FACT, Status,
+};
 use flip_systems::Handle;
 use flip_systems::lua::Host;
 
@@ -32,15 +34,19 @@ pub(super) async fn collect_problems(
     config: &Arc<Config>,
     pools: &PoolProblems,
     guard: &HookGuard,
+    failing_plugins: BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
     let config_for_task = config.clone();
     let programs = tokio::task::spawn_blocking(move || missing_programs(&config_for_task));
     let mut problems = item_problems(status, config);
     problems.extend(guard.problem(config).map(|why| (GUARD_PROBLEM.to_owned(), why)));
     problems.extend(programs.await.unwrap_or_default());
-    // Pools come first, so that they are not cut off: other servers learn of a failing pool
-    // only from its key here, and that key makes the cluster `degraded`.
-    truncate_problems(pool_problems(pools, config).into_iter().chain(problems))
+
+    // Pools and plugins come first, so that they are not cut off: other servers learn of their
+    // failure only from its key here, and that key makes the cluster `degraded`.
+    let plugins =
+        failing_plugins.into_iter().map(|(name, why)| (format!("{PLUGIN_PROBLEM_PREFIX}{name}"), why));
+    truncate_problems(pool_problems(pools, config).into_iter().chain(plugins).chain(problems))
 }
 
 /// Passes the problems to the node, whose gossip spreads them.

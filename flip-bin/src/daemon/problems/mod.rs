@@ -12,18 +12,22 @@
 mod local;
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use flip_core::record::Record;
 use flip_core::status::{ExposureCause, Status};
 use flip_systems::Handle;
 use flip_systems::internal::clock;
+use flip_systems::lua::Plugins;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::guard::HookGuard;
 use super::pool::PoolProblems;
+use crate::shared::lock;
 use local::{collect_problems, publish};
 
 /// The shortest interval between status checks.
@@ -33,8 +37,19 @@ const BACKOFF_FACTOR: u32 = 30;
 /// How long a condition must last to be reported. A normal handover is shorter.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
 
+/// The error of each plugin that fails, by its name.
+type PluginFailures = watch::Receiver<BTreeMap<String, String>>;
+
+/// Returns the failures of the plugins. Without plugins, the channel is empty and closed.
+pub fn plugin_failures(plugins: Option<&Mutex<Plugins>>) -> PluginFailures {
+    match plugins {
+        Some(plugins) => lock(plugins).failures(),
+        None => watch::Sender::default().subscribe(),
+    }
+}
+
 /// Checks the status after events, until the node stops. `pools` has the errors of the pools.
-pub async fn watch(node: Handle, pools: PoolProblems, guard: HookGuard) {
+pub async fn watch(node: Handle, pools: PoolProblems, guard: HookGuard, mut plugins: PluginFailures) {
     let mut events = node.events();
     let mut published = BTreeMap::new();
     let mut standby = StandbyMonitor::default();
@@ -45,7 +60,8 @@ pub async fn watch(node: Handle, pools: PoolProblems, guard: HookGuard) {
         let Some(status) = node.abridged_status().await else { return };
         let took = clock::now().since(began);
 
-        let problems = collect_problems(&status, &config, &pools, &guard).await;
+        let failing_plugins = plugins.borrow_and_update().clone();
+        let problems = collect_problems(&status, &config, &pools, &guard, failing_plugins).await;
         if problems != published {
             publish(&node, &problems).await;
             published = problems;
@@ -67,7 +83,7 @@ pub async fn watch(node: Handle, pools: PoolProblems, guard: HookGuard) {
         // problem. The deadline is now, because the sleep above has set the pace already.
         let refresh = (!published.is_empty()).then(Instant::now);
         let deadline = [standby.next_deadline(), hints.next_deadline(), refresh].into_iter().flatten().min();
-        let change = wait_for_change(&mut events, &pools);
+        let change = wait_for_change(&mut events, &pools, &mut plugins);
         let is_running = match deadline {
             Some(deadline) => timeout_at(deadline, change).await.unwrap_or(true),
             None => change.await,
@@ -87,11 +103,16 @@ fn discard_queued_events<T: Clone>(events: &mut Receiver<T>) -> usize {
     count
 }
 
-/// Waits for an event or a failing pool. Returns whether the node is still running.
-async fn wait_for_change<T: Clone>(events: &mut Receiver<T>, pools: &PoolProblems) -> bool {
+/// Waits for an event, or a failing pool or plugin. Returns whether the node is still running.
+async fn wait_for_change<T: Clone>(
+    events: &mut Receiver<T>,
+    pools: &PoolProblems,
+    plugins: &mut PluginFailures,
+) -> bool {
     tokio::select! {
         event = events.recv() => !matches!(event, Err(RecvError::Closed)),
         () = pools.wait_for_failure() => true,
+        Ok(()) = plugins.changed() => true,
     }
 }
 

@@ -325,6 +325,67 @@ fn a_plugin_may_use_the_cluster_in_its_first_line() {
     });
 }
 
+/// Starts a cluster with the item `x` and this plugin.
+fn cluster_with_plugin(plugin: &str) -> (tempfile::TempDir, Local) {
+    cluster(
+        &[("watch", plugin), ("job", "return { alive = print, down = print }")],
+        json!({"plugins": ["watch"], "cluster": {"system": {"items": {"alive": "job", "down": "job", "data": ["x"]}}}}),
+    )
+}
+
+#[test]
+fn a_plugin_is_told_of_the_facts_and_moves_of_other_servers() {
+    let (dir, local) = cluster_with_plugin(
+        "flip.on('view', function(members, facts, items)
+          print(`sees {#members} {facts.a.zone} {flip.json.encode(items.items[1].holders):gsub('%p', '')}.`)
+        end)
+        if flip.node == 'a' then
+          flip.every(50, function()
+            if pcall(flip.read, '@/zone') then flip.set_fact('zone', 'north') end
+            if pcall(flip.read, '@/unfit') then flip.active(false, 'file') end
+          end)
+        end",
+    );
+    let arbiter_sees = |state: &str| {
+        let last_view = || local.log(2).lines().rfind(|line| line.contains("sees 3")).map(str::to_owned);
+        wait(state, || last_view().is_some_and(|line| line.contains(state)));
+    };
+
+    arbiter_sees("nil aactive.");
+    std::fs::write(dir.path().join("zone"), "").unwrap();
+    arbiter_sees("north aactive.");
+    std::fs::write(dir.path().join("unfit"), "").unwrap();
+    arbiter_sees("north bactive.");
+}
+
+#[test]
+fn a_plugin_that_fails_shows_on_other_servers_until_it_works() {
+    let (dir, local) = cluster_with_plugin(
+        "if flip.node ~= 'a' then return end
+        assert(pcall(flip.read, '@/start') == true, 'no start')
+        flip.every(50, function() assert(pcall(flip.read, '@/timer') == true, 'no timer') end)
+        flip.on('view', function() assert(pcall(flip.read, '@/view') == true, 'no view') end)",
+    );
+    let watch = local.watch(1).unwrap();
+    let fails_with = |error: &str| {
+        let is_reported =
+            |status: &Status| status.members[0].troubles.values().any(|why| why.ends_with(error));
+        let status = watch.until(TIMEOUT, is_reported).unwrap();
+        assert!(status.problems().any(|problem| problem == "the plugin watch fails on a"));
+    };
+    let create = |name: &str| std::fs::write(dir.path().join(name), "").unwrap();
+
+    fails_with("no start");
+    create("timer");
+    create("start");
+    fails_with("no view");
+    create("view");
+    watch.until(TIMEOUT, Status::healthy).unwrap();
+
+    std::fs::remove_file(dir.path().join("timer")).unwrap();
+    fails_with("no timer");
+}
+
 #[test]
 #[ignore = "system"]
 fn hooks_by_hand_have_an_exit_code() {

@@ -20,7 +20,7 @@ use crate::linux::clock;
 use crate::run::{CommandHandle, CommandRegistration};
 
 /// How old a status for a script may be. Many hooks may ask at once, and each new status costs the
-/// loop time.
+/// loop time. The `SETTLE_DELAY` of plugins must be longer.
 const STATUS_CACHE_TTL: Duration = Duration::from_millis(50);
 
 impl EventLoop {

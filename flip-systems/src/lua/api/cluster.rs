@@ -4,10 +4,10 @@
 //! `flip.active(false, reason)` declares this server unfit for items. Each function asks the node's
 //! event loop through the `Host`, and waits for its answer.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use flip_core::status::Status;
+use flip_core::status::{ItemStatus, Status};
 use mlua::{Lua, MultiValue, Table, Value};
 
 use super::arguments::text;
@@ -116,8 +116,27 @@ fn state_name(state: impl serde::Serialize) -> String {
     }
 }
 
+/// Returns the arguments of a plugin's `view` handler: the servers, the facts by server, and the
+/// items by system.
+pub(in crate::lua) fn view(lua: &Lua, status: &Status) -> mlua::Result<(Table, Table, Table)> {
+    // The plugin's own meter still has the deadline of its previous call.
+    let meter = Meter::new(u64::MAX);
+    let facts = facts(lua, None, status, &meter)?.map_err(mlua::Error::runtime)?;
+
+    let mut by_system: BTreeMap<&str, Vec<&ItemStatus>> = BTreeMap::new();
+    for item in &status.items {
+        by_system.entry(&item.system).or_default().push(item);
+    }
+    let items = lua.create_table()?;
+    for (system, of_system) in by_system {
+        items.raw_set(system, item_list(lua, of_system)?)?;
+    }
+
+    Ok((members(lua, status)?, facts, items))
+}
+
 /// Returns the list of servers.
-pub(in crate::lua) fn members(lua: &Lua, status: &Status) -> mlua::Result<Table> {
+fn members(lua: &Lua, status: &Status) -> mlua::Result<Table> {
     let list = lua.create_table_with_capacity(status.members.len(), 0)?;
     for member in &status.members {
         let entry = lua.create_table()?;
@@ -134,11 +153,9 @@ pub(in crate::lua) fn members(lua: &Lua, status: &Status) -> mlua::Result<Table>
     Ok(list)
 }
 
-/// Returns the list of a system's items. The outer error is a failure of Lua itself, and the inner
-/// one is a message for the script.
-fn items(lua: &Lua, system: &str, status: &Status) -> mlua::Result<ApiResult<Table>> {
+fn item_list<'s>(lua: &Lua, items: impl IntoIterator<Item = &'s ItemStatus>) -> mlua::Result<Table> {
     let list = lua.create_table()?;
-    for item in status.items.iter().filter(|item| item.system == system) {
+    for item in items {
         let entry = lua.create_table()?;
         entry.raw_set("item", item.item.as_str())?;
         let addresses = item.addresses.iter().filter_map(|address| address.split('/').next());
@@ -152,7 +169,13 @@ fn items(lua: &Lua, system: &str, status: &Status) -> mlua::Result<ApiResult<Tab
         entry.raw_set("holders", holders)?;
         list.raw_push(entry)?;
     }
+    Ok(list)
+}
 
+/// Returns the list of a system's items. The outer error is a failure of Lua itself, and the inner
+/// one is a message for the script.
+fn items(lua: &Lua, system: &str, status: &Status) -> mlua::Result<ApiResult<Table>> {
+    let list = item_list(lua, status.items.iter().filter(|item| item.system == system))?;
     if list.raw_len() == 0 {
         let known: BTreeSet<_> = status.items.iter().map(|item| item.system.as_str()).collect();
         let known = Vec::from_iter(known).join(", ");

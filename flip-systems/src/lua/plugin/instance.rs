@@ -8,10 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mlua::{Function, Lua, Value};
+use mlua::{Function, IntoLuaMulti, Lua, Value};
 use tokio::time::Instant;
 
-use super::{HookPhase, PluginEvent, PluginInbox, PluginRegistry};
+use super::health::PluginHealth;
+use super::view::ViewTracker;
+use super::{HookPhase, PluginEvent, PluginInbox, PluginRegistry, sleep_until};
 use crate::lua::api::{ApiContext, cluster};
 use crate::lua::engine::EngineContext;
 use crate::lua::errors::{describe_error, stop_message};
@@ -50,7 +52,8 @@ impl Plugin {
 
     /// Handles events and timers until the plugin is asked to stop, or its channels close.
     pub(super) async fn run(self, inbox: PluginInbox) {
-        let PluginInbox { mut events, mut stop_request } = inbox;
+        let PluginInbox { mut events, mut stop_request, view_changes, mut health } = inbox;
+        let mut view = ViewTracker::new(view_changes);
         loop {
             let next_timer = self.registry.next_deadline();
             tokio::select! {
@@ -72,20 +75,21 @@ impl Plugin {
                     Some(event) => self.handle_event(&event).await,
                     None => return,
                 },
-                () = sleep_until(next_timer) => self.run_due_timers().await,
+                () = view.due() => self.handle_view(&mut view, &mut health).await,
+                () = sleep_until(next_timer) => self.run_due_timers(&mut health).await,
             }
         }
     }
 
     /// Calls one function, and stops it at its deadline.
-    async fn call(&self, function: &Function, argument: Value) -> Result<(), String> {
+    async fn call(&self, function: &Function, arguments: impl IntoLuaMulti) -> Result<(), String> {
         let ApiContext { shared, meter, file, .. } = &*self.context;
         // The end of the previous call has lifted the memory limit.
         self.sandbox.lua.set_memory_limit(shared.limits.memory).map_err(|error| error.to_string())?;
         meter.start(self.timeout);
         self.context.logged_lines.store(0, Ordering::Relaxed);
 
-        let call = self.sandbox.enter.call_async::<Value>((function, argument));
+        let call = self.sandbox.enter.call_async::<Value>((function, arguments));
         let metered = MeteredCall { call, meter: Arc::clone(meter), lua: self.sandbox.lua.clone() };
         let result = match tokio::time::timeout_at(meter.deadline().into(), metered).await {
             // A function that the meter has stopped counts as failed, even if it has returned.
@@ -100,56 +104,77 @@ impl Plugin {
         result
     }
 
-    async fn handle_event(&self, event: &PluginEvent) {
-        match event {
-            PluginEvent::Item { phase, system, item, reason, error, .. } => {
-                self.call_handlers(event.name(), |lua| {
-                    let table = lua.create_table()?;
-                    table.raw_set("phase", if *phase == HookPhase::Will { "will" } else { "did" })?;
-                    table.raw_set("system", system.as_str())?;
-                    table.raw_set("item", item.as_str())?;
-                    table.raw_set("reason", reason.as_str())?;
-                    table.raw_set("error", error.as_deref())?;
-                    Ok(Value::Table(table))
-                })
-                .await;
-            }
-            PluginEvent::View => self.handle_view().await,
-        }
+    /// Calls a handler or a timer if its arguments could be made, and logs a failure.
+    async fn call_and_log(
+        &self,
+        function: &Function,
+        arguments: mlua::Result<impl IntoLuaMulti>,
+    ) -> Result<(), String> {
+        let result = match arguments {
+            Ok(arguments) => self.call(function, arguments).await,
+            Err(error) => Err(error.to_string()),
+        };
+        result.inspect_err(|error| self.log_error(error))
     }
 
-    async fn handle_view(&self) {
+    async fn handle_event(&self, event: &PluginEvent) {
+        // `View` has a channel of its own.
+        let PluginEvent::Item { phase, system, item, reason, error, .. } = event else { return };
+
+        self.call_handlers(event.name(), |lua| {
+            let table = lua.create_table()?;
+            table.raw_set("phase", if *phase == HookPhase::Will { "will" } else { "did" })?;
+            table.raw_set("system", system.as_str())?;
+            table.raw_set("item", item.as_str())?;
+            table.raw_set("reason", reason.as_str())?;
+            table.raw_set("error", error.as_deref())?;
+            Ok(Value::Table(table))
+        })
+        .await;
+    }
+
+    async fn handle_view(&self, view: &mut ViewTracker, health: &mut PluginHealth) {
         // The status is fetched only if a handler needs it.
-        if self.registry.handlers_of("view").is_empty() {
+        let handlers = self.registry.handlers_of("view");
+        if handlers.is_empty() {
             return;
         }
 
-        match self.context.shared.host.status().await {
-            Ok(status) => {
-                self.call_handlers("view", |lua| cluster::members(lua, &status).map(Value::Table)).await
-            }
-            Err(error) => self.log_error(&error),
+        let asked_at = Instant::now();
+        let status = match self.context.shared.host.status().await {
+            Ok(status) => status,
+            Err(error) => return self.log_error(&error),
+        };
+        view.record_cost(asked_at.elapsed());
+        if !view.has_changed(&status) {
+            return;
+        }
+
+        let mut has_failed = false;
+        for handler in handlers {
+            let result = self.call_and_log(&handler, cluster::view(&self.sandbox.lua, &status)).await;
+            has_failed |= result.is_err();
+            health.record_call(&handler, result);
+        }
+
+        if has_failed {
+            view.record_failure();
+        } else {
+            view.record_success(status);
         }
     }
 
     /// Calls all handlers of an event, in the order of their registration.
     async fn call_handlers(&self, name: &str, make_argument: impl Fn(&Lua) -> mlua::Result<Value>) {
         for handler in self.registry.handlers_of(name) {
-            let result = match make_argument(&self.sandbox.lua) {
-                Ok(argument) => self.call(&handler, argument).await,
-                Err(error) => Err(error.to_string()),
-            };
-            if let Err(error) = result {
-                self.log_error(&error);
-            }
+            let _logged = self.call_and_log(&handler, make_argument(&self.sandbox.lua)).await;
         }
     }
 
-    async fn run_due_timers(&self) {
+    async fn run_due_timers(&self, health: &mut PluginHealth) {
         for function in self.registry.take_due_timers(Instant::now()) {
-            if let Err(error) = self.call(&function, Value::Nil).await {
-                self.log_error(&error);
-            }
+            let result = self.call_and_log(&function, Ok(Value::Nil)).await;
+            health.record_call(&function, result);
         }
     }
 
@@ -169,12 +194,4 @@ fn prepare_state(script: &Script, context: &Arc<ApiContext>) -> mlua::Result<(Sa
     globals.raw_set("node", context.shared.node.as_str())?;
     sandbox.set_globals.call::<()>(globals)?;
     Ok((sandbox, chunk))
-}
-
-/// Waits until a deadline; forever without one.
-async fn sleep_until(deadline: Option<Instant>) {
-    match deadline {
-        Some(deadline) => tokio::time::sleep_until(deadline).await,
-        None => std::future::pending().await,
-    }
 }

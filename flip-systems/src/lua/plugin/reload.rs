@@ -123,7 +123,7 @@ impl Plugins {
         // The stop is requested before its event channel closes, so that its `stop` handlers run.
         let stopped = self.running[at].request_stop();
 
-        let (running, inbox) = RunningPlugin::new(script);
+        let (running, inbox) = RunningPlugin::new(script, self);
         let previous = std::mem::replace(&mut self.running[at], running).script;
         Replacement { stopped, previous, inbox, timeout: self.timeout }
     }

@@ -117,8 +117,8 @@ const API: &[(&str, &str, &str)] = &[
     ),
     (
         "on",
-        "(event: \"up\" | \"down\" | \"view\" | \"stop\", callback: (any) -> ()) -> ()",
-        "In a plugin: calls `callback` with the [details](lua.md#plugins) of each such event. The events are that an item comes `up` or goes `down`, that a server comes or goes (`view`), and that the plugin ends (`stop`).",
+        "(event: \"up\" | \"down\" | \"view\" | \"stop\", callback: (...any) -> ()) -> ()",
+        "In a plugin: calls `callback` with the [details](lua.md#plugins) of each such event. The events are that an item comes `up` or goes `down`, that servers, facts or holders change (`view`), and that the plugin ends (`stop`).",
     ),
     (
         "cached",

@@ -15,7 +15,7 @@ use super::engine::ScriptHook;
 const UNAVAILABLE_FUNCTIONS: [(&str, &str); 6] = [
     ("os.execute", "use flip.exec"),
     ("io.popen", "use flip.exec"),
-    ("io.open", "use flip.read to read, or flip.exec to write"),
+    ("io.open", "use flip.read or flip.write"),
     ("os.getenv", "use flip.env"),
     ("os.exit", "return false and a reason"),
     ("dofile", "use require"),

@@ -35,7 +35,7 @@ struct Exchange {
     #[serde(skip_serializing_if = "Option::is_none")]
     status: Option<u16>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    headers: BTreeMap<String, String>,
+    headers: BTreeMap<String, HeaderValues>,
     /// A text, or any other value as its JSON. For a program, its standard output.
     #[serde(skip_serializing_if = "Value::is_null")]
     body: Value,
@@ -49,6 +49,34 @@ struct Exchange {
     stderr: String,
 }
 
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(untagged, expecting = "expected a string or an array of strings as the value of a header")]
+enum HeaderValues {
+    Single(String),
+    Repeated(Vec<String>),
+}
+
+impl HeaderValues {
+    fn as_slice(&self) -> &[String] {
+        match self {
+            Self::Single(value) => std::slice::from_ref(value),
+            Self::Repeated(values) => values,
+        }
+    }
+}
+
+fn group_headers(headers: &[(String, Vec<u8>)]) -> BTreeMap<String, HeaderValues> {
+    let mut grouped: BTreeMap<String, HeaderValues> = BTreeMap::new();
+    for (name, value) in headers.iter().map(header_as_text) {
+        let values = match grouped.get(&name) {
+            Some(earlier) => HeaderValues::Repeated([earlier.as_slice(), &[value]].concat()),
+            None => HeaderValues::Single(value),
+        };
+        grouped.insert(name, values);
+    }
+    grouped
+}
+
 impl Exchange {
     /// Returns the exchange of an HTTP request that was really sent.
     fn of_http(request: String, response: &Result<HttpResponse, HttpError>) -> Self {
@@ -56,7 +84,7 @@ impl Exchange {
             Ok(HttpResponse { status, headers, body }) => Self {
                 request,
                 status: Some(*status),
-                headers: headers.iter().map(header_as_text).collect(),
+                headers: group_headers(headers),
                 body: match serde_json::from_slice(body) {
                     Ok(json @ (Value::Object(_) | Value::Array(_))) => json,
                     _ => String::from_utf8_lossy(body).into(),
@@ -84,6 +112,13 @@ impl Exchange {
             },
             Err(error) => Self { request, error: Some(error.clone()), ..Self::default() },
         }
+    }
+
+    /// Returns the name and the value of each header of the answer.
+    fn header_fields(&self) -> impl Iterator<Item = (String, String)> {
+        self.headers.iter().flat_map(|(name, values)| {
+            values.as_slice().iter().map(|value| (name.to_lowercase(), value.clone()))
+        })
     }
 
     fn body_bytes(&self) -> Vec<u8> {
@@ -194,7 +229,7 @@ impl Recording {
         let response = http::send(request).await;
         let exchange = Exchange::of_http(line, &response);
         self.secrets.add_fields_of(&exchange.body);
-        for (name, value) in request_fields.into_iter().chain(exchange.headers.clone()) {
+        for (name, value) in request_fields.into_iter().chain(exchange.header_fields()) {
             self.secrets.add_named(&name, &value.into());
         }
 
@@ -238,8 +273,7 @@ impl Recording {
         }
 
         let body = exchange.body_bytes();
-        let headers =
-            exchange.headers.into_iter().map(|(name, value)| (name.to_lowercase(), value.into_bytes()));
+        let headers = exchange.header_fields().map(|(name, value)| (name, value.into_bytes()));
         Ok(HttpResponse { status: exchange.status.unwrap_or(200), headers: headers.collect(), body })
     }
 }

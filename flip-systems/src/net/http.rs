@@ -10,12 +10,14 @@ mod connection;
 mod error;
 mod target;
 
+use std::io::ErrorKind;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hyper::Uri;
 use rustls::ClientConfig;
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
@@ -38,6 +40,9 @@ pub(crate) struct HttpRequest {
     pub(crate) timeout: Duration,
     /// A file of certificates to trust, instead of the host's.
     pub(crate) ca_file: Option<String>,
+    /// The name in the server's certificate, if that is not the host of the URL.
+    pub(crate) tls_name: Option<String>,
+    pub(crate) accepts_any_certificate: bool,
     /// The files of the client certificate and its key.
     pub(crate) identity: Option<[String; 2]>,
     /// The maximum size of the response body, in bytes.
@@ -46,7 +51,14 @@ pub(crate) struct HttpRequest {
     pub(crate) lines: Option<usize>,
     /// The URL of an HTTP proxy.
     pub(crate) proxy: Option<String>,
+    /// A Unix socket to connect to, instead of the host of the URL.
+    pub(crate) unix_socket: Option<String>,
 }
+
+/// A connection by TCP or by a Unix socket.
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// A response with its whole body.
 pub(crate) struct HttpResponse {
@@ -69,37 +81,41 @@ pub(crate) async fn send(request: HttpRequest) -> Result<HttpResponse, HttpError
 
 /// Does the work of [`send`], without a time limit: connects, sends, and reads the response.
 async fn send_without_timeout(request: HttpRequest) -> Result<HttpResponse, HttpError> {
-    let HttpRequest {
-        method, url, mut headers, body, ca_file, identity, max_response_len, lines, proxy, ..
-    } = request;
-    let target = Target::parse(&url).map_err(local_error)?;
-    let proxy = proxy.as_deref().map(Target::parse).transpose().map_err(|why| local_error(why).of_proxy())?;
+    let target = Target::parse(&request.url).map_err(local_error)?;
+    let proxy =
+        request.proxy.as_deref().map(Target::parse).transpose().map_err(|why| local_error(why).of_proxy())?;
     // Before any connection, so that a missing file is reported even if the target is down.
     let tls_config =
-        if target.is_tls { Some(tls_config(ca_file, identity).await.map_err(local_error)?) } else { None };
+        if target.is_tls { Some(tls_config(&request).await.map_err(local_error)?) } else { None };
+    let HttpRequest { method, mut headers, body, tls_name, max_response_len, lines, unix_socket, .. } =
+        request;
 
     let mut path = target.uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
     let mut defaults =
         vec![("user-agent", Some(USER_AGENT.to_owned())), ("authorization", target.authorization.clone())];
-    let stream = match &proxy {
-        None => target.connect().await?,
+    let stream: Box<dyn Stream> = match &proxy {
+        None => match &unix_socket {
+            Some(socket) => Box::new(connect_unix(socket).await?),
+            None => Box::new(target.connect().await?),
+        },
         Some(proxy) if proxy.is_tls => {
             return Err(local_error("expected a URL that begins with http://").of_proxy());
         }
-        Some(proxy) if target.is_tls => proxy.tunnel(&target).await.map_err(HttpError::of_proxy)?,
+        Some(proxy) if target.is_tls => Box::new(proxy.tunnel(&target).await.map_err(HttpError::of_proxy)?),
         Some(proxy) => {
             // Without a tunnel, the proxy reads the target from the request line.
             path = format!("http://{}{path}", target.authority);
             defaults.push(("proxy-authorization", proxy.authorization.clone()));
-            proxy.connect().await.map_err(HttpError::of_proxy)?
+            Box::new(proxy.connect().await.map_err(HttpError::of_proxy)?)
         }
     };
 
     add_missing_headers(&mut headers, defaults);
     let request = build_request(&method, &path, &target.authority, &headers, body).map_err(local_error)?;
 
+    let tls_name = tls_name.as_ref().unwrap_or(&target.host);
     let response = match tls_config {
-        Some(config) => exchange(start_tls(stream, &target.host, config).await?, request).await,
+        Some(config) => exchange(start_tls(stream, tls_name, config).await?, request).await,
         None => exchange(stream, request).await,
     };
     let (head, body) = response.map_err(describe_error).map_err(connection_error)?.into_parts();
@@ -119,11 +135,20 @@ fn add_missing_headers(headers: &mut Vec<(String, Vec<u8>)>, defaults: Vec<(&str
     }
 }
 
-async fn start_tls(
-    stream: TcpStream,
+async fn connect_unix(socket: &str) -> Result<UnixStream, HttpError> {
+    UnixStream::connect(socket).await.map_err(|error| {
+        // A socket is missing while its server restarts, so that is worth a retry.
+        let is_lasting = matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidInput);
+        let kind = if is_lasting { HttpErrorKind::Local } else { HttpErrorKind::Connection };
+        kind.with(format!("cannot connect to {socket}: {error}"))
+    })
+}
+
+async fn start_tls<S: Stream>(
+    stream: S,
     host: &str,
     config: Arc<ClientConfig>,
-) -> Result<TlsStream<TcpStream>, HttpError> {
+) -> Result<TlsStream<S>, HttpError> {
     let name = tls::server_name(host).map_err(local_error)?;
     TlsConnector::from(config).connect(name, stream).await.map_err(|error| {
         let is_refusal = error.get_ref().is_some_and(|cause| cause.is::<rustls::Error>());
@@ -134,19 +159,24 @@ async fn start_tls(
 
 /// Returns the TLS settings for a request. The default ones, which trust the host's certificates
 /// and have no client certificate, are cached.
-async fn tls_config(
-    ca_file: Option<String>,
-    identity: Option<[String; 2]>,
-) -> Result<Arc<ClientConfig>, String> {
+async fn tls_config(request: &HttpRequest) -> Result<Arc<ClientConfig>, String> {
     static DEFAULT: OnceLock<Arc<ClientConfig>> = OnceLock::new();
-    let is_default = ca_file.is_none() && identity.is_none();
+    let ca_file = request.ca_file.clone();
+    let identity = request.identity.clone();
+    let accepts_any = request.accepts_any_certificate;
+
+    let is_default = ca_file.is_none() && identity.is_none() && !accepts_any;
     if is_default && let Some(config) = DEFAULT.get() {
         return Ok(Arc::clone(config));
     }
 
     let config = tokio::task::spawn_blocking(move || {
-        let config = tls::client_config(ca_file.as_deref().map_or(TrustAnchors::Host, TrustAnchors::File))?;
-        tls::with_identity(config, identity.as_ref())
+        let trust = match &ca_file {
+            _ if accepts_any => TrustAnchors::AcceptAny,
+            Some(file) => TrustAnchors::File(file),
+            None => TrustAnchors::Host,
+        };
+        tls::with_identity(tls::client_config(trust)?, identity.as_ref())
     });
     let config = Arc::new(config.await.map_err(|error| error.to_string())??);
     Ok(if is_default { Arc::clone(DEFAULT.get_or_init(|| config)) } else { config })

@@ -146,7 +146,7 @@ fn describe_wrong_name<'a>(names: impl Iterator<Item = &'a str>, expected: &Serv
     let expected = expected.to_str();
     format!(
         "the certificate is valid for {names}, not for {expected}; connect using one of its names (in a \
-         check, set `tls_name`)"
+         script or a check, set `tls_name`)"
     )
 }
 

@@ -1,8 +1,8 @@
 //! Web services of cloud providers as their documentation describes them, with their limits and
 //! delays, but faster.
 
-use std::io::{Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
+use std::io::{Read, Write as _};
+use std::net::TcpListener;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,7 @@ pub fn serve(answer: impl Fn(&str) -> (u16, String) + Send + Sync + 'static) -> 
 }
 
 /// Reads a whole request.
-pub fn request(stream: &mut TcpStream) -> String {
+pub fn request(stream: &mut impl Read) -> String {
     let mut request = Vec::new();
     let mut buffer = [0; 4096];
     loop {

@@ -135,7 +135,7 @@ fn a_recording_has_no_secrets_and_plays_without_the_server() {
             assert!(stream.read(&mut [0; 4096]).unwrap() > 0);
             write!(
                 stream,
-                "HTTP/1.1 200 OK\r\nSet-Cookie: SECRET-3\r\nContent-Length: {}\r\n\r\n{body}",
+                "HTTP/1.1 200 OK\r\nSet-Cookie: SECRET-3\r\nSet-Cookie: SECRET-7\r\nContent-Length: {}\r\n\r\n{body}",
                 body.len()
             )
             .unwrap();
@@ -145,7 +145,9 @@ fn a_recording_has_no_secrets_and_plays_without_the_server() {
     let script = r#"return { settings = { "url", "password" }, down = print, alive = function(_, config)
         flip.http({ url = `{config.url}/login/{config.password}/{flip.read("hook")}?apikey=SECRET-4`
             .. `&pw={require("encode").url(config.password)}` })
-        local token = flip.http({ url = `{config.url}/token` }).body
+        local answer = flip.http({ url = `{config.url}/token` })
+        assert(#answer.all_headers["set-cookie"] == 2)
+        local token = answer.body
         flip.sleep(if config.password == "other" then 3600000 else 0)
         return require("api").json("GET", `{config.url}/{flip.item}`, nil, { token = token }).holder == flip.node
     end }"#;

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use mlua::{Lua, LuaString, Table, Value};
+use ring::digest::{Algorithm, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 
 use super::arguments::bytes;
 use super::{ApiResult, NativeLookup, NativeValue, synchronous, to_lua_result};
@@ -23,7 +24,12 @@ pub(super) fn create_function(lua: &Lua, name: &str, meter: Arc<Meter>) -> Nativ
             Err(error) => to_lua_result::<()>(lua, Err(error)),
         })?,
         "hex" => lua.create_function(|lua, text: Value| to_lua_result(lua, hex(&text)))?,
-        "sha256" => lua.create_function(|lua, text: Value| to_lua_result(lua, sha256(&text)))?,
+        "sha1" => lua.create_function(|lua, text: Value| {
+            to_lua_result(lua, digest("sha1", &SHA1_FOR_LEGACY_USE_ONLY, &text))
+        })?,
+        "sha256" => {
+            lua.create_function(|lua, text: Value| to_lua_result(lua, digest("sha256", &SHA256, &text)))?
+        }
         "hmac_sha256" => lua.create_function(|lua, (key, text): (Value, Value)| {
             to_lua_result(lua, hmac_sha256(lua, &key, &text))
         })?,
@@ -68,8 +74,8 @@ fn hex(text: &Value) -> ApiResult<String> {
 }
 
 /// Returns the digest as hexadecimal digits.
-fn sha256(text: &Value) -> ApiResult<String> {
-    let digest = ring::digest::digest(&ring::digest::SHA256, &bytes("sha256", text)?);
+fn digest(function: &str, algorithm: &'static Algorithm, text: &Value) -> ApiResult<String> {
+    let digest = ring::digest::digest(algorithm, &bytes(function, text)?);
     Ok(hex_digits(digest.as_ref()))
 }
 

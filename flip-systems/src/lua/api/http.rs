@@ -6,19 +6,35 @@
 //!
 //! Under `flip hook run`, a *recording* may store the responses, or replay them without a network.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
 use mlua::{BString, IntoLua, IntoLuaMulti, Lua, MultiValue, Table, Value};
 use tokio::task::JoinSet;
 
-use super::arguments::{bytes, field, optional_field, reject_unknown_keys, string_pairs, text, timeout};
+use super::arguments::{bytes, field, optional_field, reject_unknown_keys, text, timeout};
 use super::{ApiContext, ApiResult};
 use crate::lua::limits::{MAX_CONCURRENT_REQUESTS, MAX_TEXT_BYTES};
 use crate::net::http::{self, HttpError, HttpRequest, HttpResponse};
 
-const OPTIONS: [&str; 10] =
-    ["method", "url", "headers", "body", "timeout", "ca_file", "cert_file", "key_file", "lines", "proxy"];
+const OPTIONS: [&str; 13] = [
+    "method",
+    "url",
+    "headers",
+    "body",
+    "timeout",
+    "ca_file",
+    "cert_file",
+    "key_file",
+    "tls_name",
+    "verify",
+    "lines",
+    "proxy",
+    "unix_socket",
+];
+
+const MAX_REQUEST_HEADERS: usize = 256;
 
 /// The response; or nil, the message and the kind of the error.
 pub(super) struct HttpOutcome(Result<HttpResponse, HttpError>);
@@ -91,18 +107,63 @@ fn parse_request(context: &ApiContext, options: &Value) -> ApiResult<HttpRequest
         None => None,
     };
 
+    let verify = match field(options, "verify")? {
+        Value::Nil => true,
+        Value::Boolean(verify) => verify,
+        other => return Err(format!("http: verify: expected true or false, found {}", other.type_name())),
+    };
+
+    let proxy = optional_field("http", options, "proxy", text)?;
+    let unix_socket = file_option(context, options, "unix_socket")?;
+    if proxy.is_some() && unix_socket.is_some() {
+        return Err("http: `proxy` and `unix_socket` cannot be set together".to_owned());
+    }
+
     Ok(HttpRequest {
         method: optional_field("http", options, "method", text)?.unwrap_or_else(|| "GET".to_owned()),
         url: text("http: url", &field(options, "url")?)?,
-        headers: string_pairs("http: headers", &field(options, "headers")?)?,
+        headers: optional_field("http", options, "headers", parse_headers)?.unwrap_or_default(),
         body: optional_field("http", options, "body", bytes)?.unwrap_or_default(),
         timeout: timeout("http", Some(options))?,
         ca_file: file_option(context, options, "ca_file")?,
+        tls_name: optional_field("http", options, "tls_name", text)?,
+        accepts_any_certificate: !verify,
         identity,
         lines: lines.map(NonZeroUsize::get),
-        proxy: optional_field("http", options, "proxy", text)?,
+        proxy,
+        unix_socket,
         max_response_len: MAX_TEXT_BYTES,
     })
+}
+
+/// Returns the headers, sorted by name. One with a list of values is repeated for each of them.
+fn parse_headers(function: &str, value: &Value) -> ApiResult<Vec<(String, Vec<u8>)>> {
+    let Value::Table(table) = value else {
+        return Err(format!("{function}: expected a table, found {}", value.type_name()));
+    };
+
+    let mut headers = Vec::new();
+    for pair in table.pairs::<Value, Value>() {
+        let (name, given) = pair.map_err(|error| error.to_string())?;
+        let values: Vec<mlua::Result<Value>> = match given {
+            Value::Table(list) if list.raw_len() > 0 => {
+                list.sequence_values().take(MAX_REQUEST_HEADERS + 1).collect()
+            }
+            single => vec![Ok(single)],
+        };
+        if headers.len() + values.len() > MAX_REQUEST_HEADERS {
+            return Err(format!("{function}: more than {MAX_REQUEST_HEADERS} entries"));
+        }
+
+        for value in values {
+            let value = value.map_err(|error| error.to_string())?;
+            headers.push((text(function, &name)?, bytes(function, &value)?));
+        }
+    }
+
+    // The sort is stable, so the values of one name keep their order.
+    headers.sort_by(|a, b| a.0.cmp(&b.0));
+    Ok(headers)
 }
 
 /// Returns the path of the file that an option names, unless it is nil.
@@ -113,10 +174,16 @@ fn file_option(context: &ApiContext, options: &Table, key: &str) -> ApiResult<Op
 
 impl IntoLua for HttpResponse {
     fn into_lua(self, lua: &Lua) -> mlua::Result<Value> {
-        let headers = self.headers.into_iter().map(|(name, value)| (name, BString::from(value)));
+        let mut all_headers: BTreeMap<String, Vec<BString>> = BTreeMap::new();
+        for (name, value) in self.headers {
+            all_headers.entry(name).or_default().push(value.into());
+        }
+        let headers = all_headers.iter().map(|(name, values)| (name.as_str(), values.last().cloned()));
+
         let table = lua.create_table()?;
         table.raw_set("status", self.status)?;
         table.raw_set("headers", lua.create_table_from(headers)?)?;
+        table.raw_set("all_headers", all_headers)?;
         table.raw_set("body", BString::from(self.body))?;
         Ok(Value::Table(table))
     }

@@ -126,7 +126,7 @@ pub(super) fn create_native_loader(lua: &Lua, context: Arc<ApiContext>) -> mlua:
 }
 
 /// The names in the table `flip` that scripts may use. `lint.rs` finds typos with this list.
-pub(super) const NAMES: [&str; 31] = [
+pub(super) const NAMES: [&str; 33] = [
     "item",
     "system",
     "node",
@@ -143,8 +143,10 @@ pub(super) const NAMES: [&str; 31] = [
     "http_any",
     "exec",
     "read",
+    "write",
     "env",
     "sleep",
+    "sha1",
     "sha256",
     "hmac_sha256",
     "hex",
@@ -162,7 +164,7 @@ pub(super) const NAMES: [&str; 31] = [
 
 /// The functions that work in a dry run, because they have no side effects and their results never
 /// change.
-const PURE_FUNCTIONS: [&str; 11] = [
+const PURE_FUNCTIONS: [&str; 12] = [
     "load_module",
     "string_find",
     "string_split",
@@ -172,6 +174,7 @@ const PURE_FUNCTIONS: [&str; 11] = [
     "json.decode",
     "env",
     "hex",
+    "sha1",
     "sha256",
     "hmac_sha256",
 ];
@@ -238,9 +241,10 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLo
         "string_split" => {
             synchronous(lua.create_function(move |lua, args| strings::split(lua, args, &meter))?)
         }
-        "json.null" | "json.array" | "json.encode" | "json.decode" | "hex" | "sha256" | "hmac_sha256" => {
+        "json.null" | "json.array" | "json.encode" | "json.decode" => {
             encoding::create_function(lua, name, meter)
         }
+        "hex" | "sha1" | "sha256" | "hmac_sha256" => encoding::create_function(lua, name, meter),
         "env" => synchronous(
             lua.create_function(move |lua, name: Value| to_lua_result(lua, os::env(lua, &name, &context)))?,
         ),
@@ -251,6 +255,8 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLo
         "cache_store" => cache::create_store(lua, context),
         "sleep" => async_function(lua, context, sleep),
         "later" => async_function(lua, context, later),
+        "write" if context.shared.replay().is_some() => create_replay_stub(lua, name, context),
+        "write" => async_function(lua, context, os::write),
         "read" => async_function(lua, context, os::read),
         "exec" => async_function(lua, context, exec::exec),
         "http" => async_function(lua, context, http::send),
@@ -269,7 +275,7 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLo
 }
 
 /// Creates a stand-in that only logs. With `--answers`, a script gets recorded answers instead of
-/// using the network and programs, so it must not change the host's addresses either.
+/// using the network and programs, so it must not change the host's addresses or files either.
 fn create_replay_stub(lua: &Lua, name: &str, context: Arc<ApiContext>) -> NativeLookup {
     let note = format!("flip.{name} is skipped with --answers").into_lua_multi(lua)?;
     synchronous(lua.create_function(move |lua, ()| {

@@ -1,10 +1,11 @@
-//! `flip.env` and `flip.read`: the environment and the files of this host.
+//! `flip.env`, `flip.read` and `flip.write`: the environment and the files of this host.
 
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::{self, Read as _};
+use std::fs::{self, File, Metadata};
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::{self, Read as _, Write as _};
 use std::os::unix::ffi::OsStringExt as _;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -48,4 +49,47 @@ fn read_regular_file(path: &Path) -> ApiResult<Vec<u8>> {
         return Err(format!("read: {} is longer than {MAX_TEXT_BYTES} bytes", path.display()));
     }
     Ok(content)
+}
+
+pub(super) async fn write(context: Arc<ApiContext>, (name, content): (Value, Value)) -> ApiResult<()> {
+    let path = context.shared.resolve_path(OsString::from_vec(bytes("write", &name)?).into());
+    let content = bytes("write: content", &content)?;
+    if content.len() > MAX_TEXT_BYTES {
+        return Err(format!("write: the content is longer than {MAX_TEXT_BYTES} bytes"));
+    }
+
+    let writer = tokio::task::spawn_blocking(move || {
+        replace_file(&path, &content).map_err(|error| format!("write: {}: {error}", path.display()))
+    });
+    writer.await.map_err(|error| format!("write: {error}"))?
+}
+
+/// Replaces a file atomically. It follows no link at the file's name, because other users may be
+/// able to write to the directory.
+fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
+    let previous = fs::symlink_metadata(path).ok();
+    if previous.as_ref().is_some_and(|previous| !previous.is_file()) {
+        return Err(io::Error::other("not a regular file"));
+    }
+
+    // The previous file may be private, so nobody may open the new one before it has that mode.
+    let mode = if previous.is_some() { 0o600 } else { 0o644 };
+    let temporary = path.with_file_name(format!(".flip-{:016x}", RandomState::new().hash_one(path)));
+    let file = File::options().write(true).create_new(true).mode(mode).open(&temporary)?;
+
+    let result = fill_file(file, content, previous).and_then(|()| fs::rename(&temporary, path));
+    if result.is_err() {
+        // The first error is the one to report.
+        let _ = fs::remove_file(&temporary);
+    }
+    result
+}
+
+fn fill_file(mut file: File, content: &[u8], previous: Option<Metadata>) -> io::Result<()> {
+    if let Some(previous) = previous {
+        fchown(&file, Some(previous.uid()), Some(previous.gid()))?;
+        file.set_permissions(previous.permissions())?;
+    }
+    file.write_all(content)?;
+    file.sync_all()
 }

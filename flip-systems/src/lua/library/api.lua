@@ -191,7 +191,10 @@ function api.json(method: string, url: string, body: any?, options: JsonOptions?
   local is_json, value = pcall(flip.json.decode, answer.body)
   if is_json then
     return value, answer.status
-  elseif answer.body ~= "" and answer.status < 300 then
+  end
+
+  -- A word such as `ok` is a success. JSON that was cut off, or a proxy's page, is not.
+  if answer.status < 300 and string.match(answer.body, "^%s*[<{%[]") then
     error(`{name} answered {answer.status}, but not with JSON: {string.sub(answer.body, 1, 200)}`, 0)
   end
   return nil, answer.status

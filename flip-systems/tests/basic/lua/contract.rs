@@ -1,6 +1,7 @@
 //! The results of hooks, the kinds of HTTP errors, state and its limits, and the messages for mistakes.
 
 use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt as _;
 
 use super::library::{Folder, run};
 use crate::support::{cloud, tls};
@@ -116,4 +117,30 @@ fn the_cache_drops_old_values_and_the_state_refuses_new_ones() {
 fn a_misspelt_function_is_named() {
     let error = run("\nflip.exce('true')").unwrap_err();
     assert!(error.ends_with("`flip.exce` does not exist: did you mean `flip.exec`?"), "{error}");
+}
+
+#[test]
+fn plain_text_is_a_success_without_a_value() {
+    let url = cloud::serve(|_| (200, "ok".to_owned()));
+    let text = format!(
+        "local value, status = require('api').json('POST', '{url}') return not value and status == 200"
+    );
+    assert_eq!(run(&text), Ok(()));
+}
+
+#[test]
+fn a_written_file_keeps_its_mode_and_a_link_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, link) = (dir.path().join("file"), dir.path().join("link"));
+    assert_eq!(run(&format!("flip.write({file:?}, 'the first')")), Ok(()));
+
+    std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o640)).unwrap();
+    assert_eq!(run(&format!("flip.write({file:?}, 'next')")), Ok(()));
+    assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o640);
+
+    std::os::unix::fs::symlink(&file, &link).unwrap();
+    let error = run(&format!("flip.write({link:?}, 'other')")).unwrap_err();
+    assert!(error.ends_with("not a regular file"), "{error}");
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), "next");
+    assert_eq!(dir.path().read_dir().unwrap().count(), 2);
 }

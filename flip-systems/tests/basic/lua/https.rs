@@ -3,13 +3,14 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
+use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 
 use flip_systems::lua::{Engine, EngineSetup, Script, ScriptCall, ScriptHook, ScriptOutcome, Scripts};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::{Value, json};
 
-use crate::support::tls;
+use crate::support::{cloud, tls};
 
 /// Answers every request with its first line, over TLS. Clients that abort the handshake are
 /// ignored.
@@ -108,4 +109,46 @@ fn a_post_without_a_body_has_a_length() {
     let script = "return flip.http({ method = 'POST', url = ({...})[2].url }).status == 204";
     assert_eq!(run(script, &json!({"url": url})), Ok(ScriptOutcome::Yes));
     assert!(server.join().unwrap().contains("\r\ncontent-length: 0\r\n"));
+}
+
+#[test]
+fn a_certificate_for_another_name_needs_tls_name_or_no_verification() {
+    let (dir, authority) = (tempfile::tempdir().unwrap(), tls::Authority::new());
+    let ca_file = authority.write(&dir.path().join("ca.pem"));
+    let url = format!("https://127.0.0.1:{}/", serve(authority.server(&["box.test"])));
+    let send = |request: Value| run("return flip.http(({...})[2]).status == 200", &request);
+
+    assert_eq!(send(json!({"url": url, "ca_file": ca_file, "tls_name": "box.test"})), Ok(ScriptOutcome::Yes));
+    assert_eq!(send(json!({"url": url, "verify": false})), Ok(ScriptOutcome::Yes));
+    for (request, part) in [
+        (json!({"url": url}), "certificate"),
+        (json!({"url": url, "ca_file": ca_file, "tls_name": "other.test"}), "not for other.test"),
+        (json!({"url": url, "verify": "false"}), "expected true or false"),
+    ] {
+        let error = send(request).unwrap_err();
+        assert!(error.contains(part), "{error}");
+    }
+}
+
+#[test]
+fn repeated_headers_pass_a_unix_socket_in_both_directions() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("api.sock");
+    let listener = UnixListener::bind(&socket).unwrap();
+    let server = std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        let request = cloud::request(&mut stream);
+        stream.write_all(b"HTTP/1.1 204 X\r\nSet-Cookie: b=1\r\nSet-Cookie: a=2\r\n\r\n").unwrap();
+        request
+    });
+
+    let script = "local answer = flip.http(({...})[2])
+        assert(answer.headers['set-cookie'] == 'a=2')
+        assert(table.concat(answer.all_headers['set-cookie'], ' ') == 'b=1 a=2')";
+    let request =
+        json!({"url": "http://localhost/info", "unix_socket": socket, "headers": {"tag": ["z", "y"]}});
+    assert_eq!(run(script, &request), Ok(ScriptOutcome::Yes));
+
+    let sent = server.join().unwrap();
+    assert!(sent.starts_with("GET /info HTTP/1.1\r\nhost: localhost\r\ntag: z\r\ntag: y\r\n"), "{sent}");
 }

@@ -92,7 +92,11 @@ fn the_modules_encode_and_count_as_the_rfcs_say() {
     let text = r#"local encode, range = require("encode"), require("ip_range")
         for text, digits in { [""] = "", f = "Zg==", fo = "Zm8=", foo = "Zm9v", foobar = "Zm9vYmFy", ["\255\0\n\254"] = "/wAK/g==" } do
           assert(encode.base64(text) == digits, text)
+          assert(encode.from_base64(digits) == text, digits)
         end
+        assert(encode.from_base64("_wAK\n_g") == "\255\0\n\254")
+        for _, text in { "Z", "Zg=a", "Z!==" } do assert(not pcall(encode.from_base64, text), text) end
+        assert(flip.sha1("abc") == "a9993e364706816aba3e25717850c26c9cd0d89d")
         assert(encode.form({ ["a.b"] = "ä ~", a = true }) == "a=true&a.b=%C3%A4%20~")
         for text, usual in { ["FD00:0:0:1:0:0:0:A"] = "fd00:0:0:1::a", ["0::1"] = "::1", ["1::"] = "1::", ["1:0:2:3:4:5:6:7"] = "1:0:2:3:4:5:6:7" } do
           assert(range.canonical(text) == usual, text)

@@ -1,7 +1,7 @@
 export type JsonOptions = {
 	name: string?, token: string?, accept: { any }?, retry: boolean?,
-	headers: { [string]: string }?, timeout: number?, lines: number?, proxy: string?,
-	ca_file: string?, cert_file: string?, key_file: string?,
+	headers: { [string]: any }?, timeout: number?, lines: number?, proxy: string?, unix_socket: string?,
+	ca_file: string?, cert_file: string?, key_file: string?, tls_name: string?, verify: boolean?,
 }
 export type ApiModule = {
 	json: (method: string, url: string, body: any?, options: JsonOptions?) -> (any, any),
@@ -15,6 +15,7 @@ export type ApiModule = {
 
 export type EncodeModule = {
 	base64: (text: string) -> string,
+	from_base64: (text: string) -> string,
 	url: (text: any) -> string,
 	form: (fields: Settings) -> string,
 }

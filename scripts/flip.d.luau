@@ -42,6 +42,8 @@ declare flip: {
 	later: (ms: number, reason: string?) -> never,
 	--- Waits for `ms`, and then continues the script.
 	sleep: (ms: number) -> (),
+	--- Calls `body` while no other call of this daemon holds the lock `name`, and returns its results. The lock ends with `body` or with the call, also after an error, `flip.later` or a timeout. Calls wait for it in order. With `if_busy`, that function is called instead of waiting.
+	lock: <T...>(name: string, body: () -> T..., if_busy: (() -> T...)?) -> T...,
 	--- Sends one request, and follows no redirect. If an address of the host is silent for 250 ms, its next one is tried as well. Raises an error if there is no response, but not for a status such as 500. Header names in the response are in lower case.
 	http: (request: Request) -> Response,
 	--- Like `http`, but instead of raising an error, it returns nil, the message and the kind of the error. The kinds are listed under [Types](#types).
@@ -85,7 +87,7 @@ declare flip: {
 		get: (name: string) -> any,
 		--- Stores a value, which expires after `seconds` if that is given. Nil removes it. Values are kept as JSON, here and in `cached`, so a key such as `4711` in a table that is no list comes back as a string. All state together may have 32 MiB.
 		set: (name: string, value: any, seconds: number?) -> (),
-		--- Stores a value unless there is one, and returns whether it did. That serves as a lock.
+		--- Stores a value unless there is one, and returns whether it did.
 		add: (name: string, value: any, seconds: number?) -> boolean,
 		--- Adds to a number, and returns the sum. `seconds` sets the expiry only if the number did not exist yet.
 		incr: (name: string, step: number, seconds: number?) -> number,
@@ -145,6 +147,13 @@ export type ApiModule = {
 	validate_urls: (config: Settings, names: { string }) -> (),
 }
 
+export type QueueModule = {
+	set_limit: (name: string, per_second: number, burst: number?) -> (),
+	wait: (name: string, is_write: boolean) -> (),
+	slow_down: (name: string) -> (),
+	batch: (name: string, entry: any, send: ({ any }) -> { any }) -> any,
+}
+
 export type EncodeModule = {
 	base64: (text: string) -> string,
 	from_base64: (text: string) -> string,
@@ -190,6 +199,7 @@ export type KubeApiModule = {
 
 export type Modules = {
 	api: ApiModule, ["@flip/api"]: ApiModule,
+	queue: QueueModule, ["@flip/queue"]: QueueModule,
 	encode: EncodeModule, ["@flip/encode"]: EncodeModule,
 	ip_range: IpRangeModule, ["@flip/ip_range"]: IpRangeModule,
 	xml: XmlModule, ["@flip/xml"]: XmlModule,

@@ -122,8 +122,8 @@ pub(super) async fn execute(shared: &Arc<EngineContext>, call: &ScriptCall, entr
         }
         Err(error) => Err(describe_error(&error, &context)),
     };
-    // A script that was stopped inside `flip.cached` still has that name locked.
-    context.cache_locks.release_all();
+    // A script that was stopped inside `flip.lock` or `flip.cached` still has that lock.
+    context.locks.release_all();
 
     let wall = start.elapsed();
     let report =

@@ -17,9 +17,11 @@ macro_rules! sources {
     };
 }
 
-const MODULES: [(&str, &str); 6] =
-    sources!("library": "api", "aws_api", "encode", "ip_range", "kube_api", "xml");
-pub(super) const SCRIPTS: [(&str, &str); 7] = sources!("built_in": "aws", "hetzner_cloud", "hetzner_failover", "kubernetes", "ocf", "route53", "systemd");
+const MODULES: [(&str, &str); 7] =
+    sources!("library": "api", "aws_api", "encode", "ip_range", "kube_api", "queue", "xml");
+pub(super) const SCRIPTS: [(&str, &str); 7] = sources!(
+    "built_in": "aws", "hetzner_cloud", "hetzner_failover", "kubernetes", "ocf", "route53", "systemd"
+);
 
 /// The parts of the scripts `ocf` and `systemd`. Their interface may change in any release.
 const SERVICE_MODULES: [(&str, &str); 3] = sources!("library": "ocf_agent", "resource_group", "systemd_unit");

@@ -139,6 +139,27 @@ local function cached(name, seconds, make)
 	return result
 end
 
+-- The two halves of `flip.lock`.
+local acquire, release
+local function unlock(name, ok, ...)
+	release = release or native("lock_release")
+	release(name)
+	if not ok then
+		error((...), 0)
+	end
+	return ...
+end
+local function lock(name, body, if_busy)
+	if type(name) ~= "string" or type(body) ~= "function" or (if_busy ~= nil and type(if_busy) ~= "function") then
+		error("lock: expected a name, and one or two functions", 2)
+	end
+	acquire = acquire or wrap("lock", native("lock_acquire"))
+	if not acquire(name, if_busy == nil) then
+		return if_busy()
+	end
+	return unlock(name, pcall(body))
+end
+
 local LOADING, modules = {}, {}
 require = function(name)
 	if modules[name] == LOADING then
@@ -157,6 +178,7 @@ end
 
 flip = lazy("", {
 	cached = cached,
+	lock = lock,
 	log = lazy("log.", nil),
 	json = lazy("json.", nil),
 	ip = lazy("ip.", nil),

@@ -13,9 +13,9 @@ use std::time::Instant;
 
 use flip_runtime::os::lock;
 use mlua::{Lua, MultiValue, Value};
-use tokio::sync::OwnedMutexGuard;
 
 use super::arguments::text;
+use super::locks::LockName;
 use super::state::size_in_memory;
 use super::{ApiContext, ApiResult, NativeLookup, asynchronous, synchronous, to_lua_result};
 use crate::lua::{json, limits};
@@ -28,7 +28,9 @@ pub(super) fn create_lookup(lua: &Lua, context: Arc<ApiContext>) -> NativeLookup
 
 pub(super) fn create_store(lua: &Lua, context: Arc<ApiContext>) -> NativeLookup {
     synchronous(lua.create_function(move |lua, (name, value): (String, Value)| {
-        to_lua_result(lua, store(lua, &context, &name, &value))
+        let result = store(lua, &context, &name, &value);
+        context.locks.release(&LockName::CacheEntry(name));
+        to_lua_result(lua, result)
     })?)
 }
 
@@ -40,45 +42,28 @@ async fn lookup(lua: Lua, context: Arc<ApiContext>, name: Value, seconds: Value)
     };
 
     // A call that has locked this name before would otherwise wait for itself.
-    lock(&context.cache_locks.0).remove(&name);
-    let entry = context.shared.cache.entry(&name).lock_owned().await;
-    if let Some(cached) = &*entry
-        && cached.made_at.elapsed().as_secs_f64() < seconds
-    {
-        return to_lua_result(&lua, Ok(json::to_lua(&lua, &cached.value, &context.meter)?));
-    }
+    let lock_name = LockName::CacheEntry(name.clone());
+    context.locks.release(&lock_name);
+    context.locks.acquire(&context.shared.locks, lock_name.clone()).await;
 
-    lock(&context.cache_locks.0).insert(name, entry);
-    to_lua_result(&lua, Ok(Value::Nil))
+    let Some(value) = context.shared.cache.get(&name, seconds) else {
+        return to_lua_result(&lua, Ok(Value::Nil));
+    };
+    context.locks.release(&lock_name);
+    to_lua_result(&lua, Ok(json::to_lua(&lua, &value, &context.meter)?))
 }
 
-/// Stores a value under a name that this call has locked, or clears it for nil. The name is
-/// unlocked in any case.
+/// Stores a value, or clears its name for nil.
 fn store(lua: &Lua, context: &ApiContext, name: &str, value: &Value) -> ApiResult<()> {
-    let locked_entry = lock(&context.cache_locks.0).remove(name);
     let json = match value {
         Value::Nil => None,
         value => {
             Some(json::from_lua(lua, value, &context.meter).map_err(|error| format!("cached: {error}"))?)
         }
     };
-
-    if let Some(mut entry) = locked_entry {
-        context.shared.cache.record_size(name, json.as_ref());
-        *entry = json.map(|value| CachedValue { value, made_at: Instant::now() });
-    }
+    context.shared.cache.set(name, json);
     Ok(())
 }
-
-struct CachedValue {
-    value: serde_json::Value,
-    made_at: Instant,
-}
-
-/// `None` until a value is stored, and after nil was stored.
-type CacheEntry = Option<CachedValue>;
-/// An entry with the lock of its name, which a call holds from `lookup` to `store`.
-type SharedEntry = Arc<tokio::sync::Mutex<CacheEntry>>;
 
 /// The entries of all scripts by name.
 #[derive(Default)]
@@ -91,47 +76,33 @@ struct LruTable {
 }
 
 struct LruSlot {
-    entry: SharedEntry,
+    value: Arc<serde_json::Value>,
+    made_at: Instant,
     used_at: Instant,
     /// The size of its name and its value.
     bytes: usize,
 }
 
-/// The entries that one call of a script has locked. The locks are released when the call ends,
-/// even if it never reached `store`.
-#[derive(Default)]
-pub(in crate::lua) struct CacheLocks(Mutex<BTreeMap<String, OwnedMutexGuard<CacheEntry>>>);
-
-impl CacheLocks {
-    pub(in crate::lua) fn release_all(&self) {
-        lock(&self.0).clear();
-    }
-}
-
 impl Cache {
-    fn entry(&self, name: &str) -> SharedEntry {
+    /// Returns the value of a name if it is younger than `seconds`.
+    fn get(&self, name: &str, seconds: f64) -> Option<Arc<serde_json::Value>> {
         let mut slots = lock(&self.0);
-        if let Some(slot) = slots.by_name.get_mut(name) {
-            slot.used_at = Instant::now();
-            return Arc::clone(&slot.entry);
-        }
-
-        let entry = SharedEntry::default();
-        let slot = LruSlot { entry: Arc::clone(&entry), used_at: Instant::now(), bytes: name.len() };
-        slots.bytes += slot.bytes;
-        slots.by_name.insert(name.to_owned(), slot);
-        slots.evict();
-        entry
+        let slot = slots.by_name.get_mut(name)?;
+        slot.used_at = Instant::now();
+        (slot.made_at.elapsed().as_secs_f64() < seconds).then(|| Arc::clone(&slot.value))
     }
 
-    /// Records the size of an entry's new value.
-    fn record_size(&self, name: &str, value: Option<&serde_json::Value>) {
-        let slots = &mut *lock(&self.0);
-        let Some(slot) = slots.by_name.get_mut(name) else { return };
+    fn set(&self, name: &str, value: Option<serde_json::Value>) {
+        let mut slots = lock(&self.0);
+        slots.remove(name);
+        let Some(value) = value else { return };
 
-        slots.bytes -= slot.bytes;
-        slot.bytes = name.len() + value.map_or(0, size_in_memory);
-        slots.bytes += slot.bytes;
+        let now = Instant::now();
+        let bytes = name.len() + size_in_memory(&value);
+        slots.bytes += bytes;
+        slots
+            .by_name
+            .insert(name.to_owned(), LruSlot { value: Arc::new(value), made_at: now, used_at: now, bytes });
         slots.evict();
     }
 }
@@ -142,9 +113,13 @@ impl LruTable {
         while self.by_name.len() > limits::MAX_CACHE_ENTRIES || self.bytes > limits::MAX_CACHE_BYTES {
             let oldest = self.by_name.iter().min_by_key(|(_, slot)| slot.used_at);
             let Some(name) = oldest.map(|(name, _)| name.clone()) else { return };
-            if let Some(slot) = self.by_name.remove(&name) {
-                self.bytes -= slot.bytes;
-            }
+            self.remove(&name);
+        }
+    }
+
+    fn remove(&mut self, name: &str) {
+        if let Some(slot) = self.by_name.remove(name) {
+            self.bytes -= slot.bytes;
         }
     }
 }

@@ -14,6 +14,7 @@ pub(super) mod cluster;
 mod encoding;
 pub(super) mod exec;
 mod http;
+pub(super) mod locks;
 mod log;
 mod os;
 pub(super) mod state;
@@ -55,7 +56,7 @@ pub(super) struct ApiContext {
     /// Collects the functions that a plugin registers.
     pub(super) plugin: Option<Arc<PluginRegistry>>,
     pub(super) modules: Arc<Modules>,
-    pub(super) cache_locks: cache::CacheLocks,
+    pub(super) locks: locks::HeldLocks,
     pub(super) retry_signal: RetrySignal,
 }
 
@@ -94,7 +95,7 @@ impl ApiContext {
             has_refused_call: AtomicBool::new(false),
             plugin: None,
             modules: Arc::clone(&script.modules),
-            cache_locks: cache::CacheLocks::default(),
+            locks: locks::HeldLocks::default(),
             retry_signal: RetrySignal::default(),
         }
     }
@@ -126,7 +127,7 @@ pub(super) fn create_native_loader(lua: &Lua, context: Arc<ApiContext>) -> mlua:
 }
 
 /// The names in the table `flip` that scripts may use. `lint.rs` finds typos with this list.
-pub(super) const NAMES: [&str; 33] = [
+pub(super) const NAMES: [&str; 34] = [
     "item",
     "system",
     "node",
@@ -135,6 +136,7 @@ pub(super) const NAMES: [&str; 33] = [
     "timeout",
     "token",
     "later",
+    "lock",
     "cached",
     "state",
     "item_state",
@@ -253,6 +255,8 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLo
         }
         "cache_lookup" => cache::create_lookup(lua, context),
         "cache_store" => cache::create_store(lua, context),
+        "lock_acquire" => async_function(lua, context, locks::acquire),
+        "lock_release" => locks::create_release(lua, context),
         "sleep" => async_function(lua, context, sleep),
         "later" => async_function(lua, context, later),
         "write" if context.shared.replay().is_some() => create_replay_stub(lua, name, context),

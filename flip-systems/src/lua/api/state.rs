@@ -1,9 +1,8 @@
 //! `flip.state` and `flip.item_state`: named values that last from call to call, in the daemon's
 //! memory.
 //!
-//! The operations are those of memcached. `add` and `incr` are atomic, so they serve as a lock and
-//! as a counter. Unlike the cache, this store never drops a value early: a write fails if it is
-//! full.
+//! The operations are those of memcached. `add` and `incr` are atomic. Unlike the cache, this store
+//! never drops a value early: a write fails if it is full.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -19,6 +19,7 @@ use super::{EngineSetup, ScriptCall, ScriptHook, ScriptOutcome};
 use crate::ip::ScriptAddresses;
 use crate::lua::api::ApiContext;
 use crate::lua::api::cache::Cache;
+use crate::lua::api::locks::LockTable;
 use crate::lua::api::state::StateStore;
 use crate::lua::call::{self, Attempt, EntryPoint};
 use crate::lua::host::{Host, Log, ScriptLogLevel, ScriptLogLine};
@@ -47,6 +48,7 @@ pub(in crate::lua) struct EngineContext {
     /// Separate, so that calls of `observe` that hang hold up no other hook.
     observe_permits: Semaphore,
     pub(in crate::lua) cache: Cache,
+    pub(in crate::lua) locks: LockTable,
     /// The values that scripts keep from call to call (`flip.state` and `flip.item_state`).
     pub(in crate::lua) state: StateStore,
     /// The directory at which relative paths begin.
@@ -72,6 +74,7 @@ impl EngineContext {
             call_permits: Semaphore::new(limits::MAX_CONCURRENT_CALLS),
             observe_permits: Semaphore::new(limits::MAX_CONCURRENT_OBSERVATIONS),
             cache: Cache::default(),
+            locks: LockTable::default(),
             state: StateStore::default(),
             config_dir: setup.scripts.config_dir().map(PathBuf::from),
             skipped_time: Mutex::default(),

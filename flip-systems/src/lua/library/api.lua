@@ -3,6 +3,8 @@
 -- A failure that may pass ends the call with `flip.later`, because another server would fare no better:
 -- no answer, 429 and 5xx. Any other one is an error, so that the next server gets its turn.
 
+local queue = require("@flip/queue")
+
 -- A request that got lost is repeated after this many milliseconds.
 local FIRST_TIMEOUT = 3000
 -- For this many seconds after such a timeout, requests to the host get the rest of their hook's time.
@@ -122,16 +124,27 @@ local function send(request: Request): (Response?, string?, HttpErrorKind?)
   return answer, why, kind
 end
 
--- Returns the answer; or nil and the kind of an error that `accept` lists.
-local function exchange(name: string, request: Request, accept: { any }?, retry: boolean?): (Response?, string?)
-  local host = host_of(request.url)
-  local throttled_key = `api: {host} is throttled`
+local function throttled_key(host: string): string
+  return `api: {host} is throttled`
+end
 
-  -- The limit is the account's, so the other items wait as well.
-  local throttled = flip.state.get(throttled_key)
+-- The limit is the account's, so after a 429 the other items wait as well.
+local function leave_if_throttled(host: string, retry: boolean?)
+  local throttled = flip.state.get(throttled_key(host))
   if throttled then
     give_up_or_wait(retry, throttled.pause, throttled.why)
   end
+end
+
+-- Returns the answer; or nil and the kind of an error that `accept` lists.
+local function exchange(name: string, request: Request, accept: { any }?, retry: boolean?): (Response?, string?)
+  local host = host_of(request.url)
+  local method = request.method or "GET"
+
+  leave_if_throttled(host, retry)
+  queue.wait(name, method ~= "GET" and method ~= "HEAD")
+  -- A request ahead in the queue may have got a 429.
+  leave_if_throttled(host, retry)
 
   local answer, error_text, kind = send(request)
   if not answer then
@@ -147,7 +160,8 @@ local function exchange(name: string, request: Request, accept: { any }?, retry:
   if (answer.status == 429 or answer.status >= 500) and not is_listed(accept, answer.status) then
     local pause, why = pause_after_failure(host, answer.headers["retry-after"]), describe(name, answer)
     if answer.status == 429 then
-      flip.state.set(throttled_key, { pause = pause, why = why }, pause / 1000)
+      flip.state.set(throttled_key(host), { pause = pause, why = why }, pause / 1000)
+      queue.slow_down(name)
     end
     give_up_or_wait(retry, pause, why)
   elseif answer.status < 400 then
@@ -156,8 +170,9 @@ local function exchange(name: string, request: Request, accept: { any }?, retry:
   return answer, nil
 end
 
--- Like flip.http. `name` stands for the provider in messages. `accept` lists the statuses of 429 and 5xx
--- that the caller handles itself. With `retry` false, each failure is an error that `pcall` catches.
+-- Like flip.http. `name` stands for the provider in messages, and names its queue. `accept` lists the statuses
+-- of 429 and 5xx that the caller handles itself. With `retry` false, each failure is an error that `pcall`
+-- catches.
 function api.request(name: string, request: Request, accept: { number }?, retry: boolean?): Response
   local answer = exchange(name, request, accept :: any, retry)
   return answer :: Response

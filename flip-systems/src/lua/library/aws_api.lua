@@ -3,13 +3,14 @@
 
 local api = require("@flip/api")
 local encode = require("@flip/encode")
+local queue = require("@flip/queue")
 local xml = require("@flip/xml")
 
 type Keys = { AccessKeyId: string, SecretAccessKey: string, Token: string?, Expiration: string? }
 
--- Errors with status 400 that mean "later".
-local TRANSIENT: { [string]: boolean } =
-  { Throttling = true, PriorRequestNotComplete = true, RequestLimitExceeded = true, IncorrectState = true }
+-- The codes of errors that mean "later". AWS throttles with the status 400 or 503, instead of 429.
+local THROTTLED: { [string]: boolean } = { Throttling = true, RequestLimitExceeded = true }
+local BUSY: { [string]: boolean } = { PriorRequestNotComplete = true, IncorrectState = true }
 
 -- By the beginning of their regions' names. `region` is the one for which global services are signed.
 local PARTITIONS: { [string]: AwsPartition } = {
@@ -262,7 +263,7 @@ function aws.request(
 ): (string, number)
   request.headers = signed_headers(request, service, region, credentials(config))
   request.proxy = config.proxy
-  local answer = api.request(name, request)
+  local answer = api.request(name, request, { 503 })
   if answer.status == 200 then
     return answer.body, 200
   end
@@ -272,8 +273,13 @@ function aws.request(
   local why = `{name} answered {answer.status}: {message}`
   local accepted: { any } = accept or {}
   local is_accepted = table.find(accepted, code or "") or table.find(accepted, answer.status)
-  if TRANSIENT[code or ""] then
-    api.back_off(request.url, why)
+  local is_throttled = THROTTLED[code or ""]
+  if is_throttled then
+    queue.slow_down(name)
+  end
+
+  if is_throttled or BUSY[code or ""] or answer.status == 503 then
+    api.back_off(request.url, why, answer.headers["retry-after"])
   elseif not is_accepted then
     error(if code then `{why} ({code})` else why, 0)
   end

@@ -99,8 +99,8 @@ impl Plugin {
         };
 
         meter.finish();
-        // A call that was stopped inside `flip.cached` still has the lock of that name.
-        self.context.cache_locks.release_all();
+        // A call that was stopped inside `flip.lock` or `flip.cached` still has that lock.
+        self.context.locks.release_all();
         result
     }
 

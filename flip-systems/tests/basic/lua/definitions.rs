@@ -62,6 +62,11 @@ const API: &[(&str, &str, &str)] = &[
     ),
     ("sleep", "(ms: number) -> ()", "Waits for `ms`, and then continues the script."),
     (
+        "lock",
+        "<T...>(name: string, body: () -> T..., if_busy: (() -> T...)?) -> T...",
+        "Calls `body` while no other call of this daemon holds the lock `name`, and returns its results. The lock ends with `body` or with the call, also after an error, `flip.later` or a timeout. Calls wait for it in order. With `if_busy`, that function is called instead of waiting.",
+    ),
+    (
         "http",
         "(request: Request) -> Response",
         "Sends one request, and follows no redirect. If an address of the host is silent for 250 ms, its next one is tried as well. Raises an error if there is no response, but not for a status such as 500. Header names in the response are in lower case.",
@@ -149,7 +154,7 @@ const API: &[(&str, &str, &str)] = &[
     (
         "state.add",
         "(name: string, value: any, seconds: number?) -> boolean",
-        "Stores a value unless there is one, and returns whether it did. That serves as a lock.",
+        "Stores a value unless there is one, and returns whether it did.",
     ),
     (
         "state.incr",
@@ -199,7 +204,15 @@ const API: &[(&str, &str, &str)] = &[
 ];
 
 /// Native functions that only the prelude calls.
-const INTERNAL: [&str; 5] = ["string_find", "string_split", "load_module", "cache_lookup", "cache_store"];
+const INTERNAL: [&str; 7] = [
+    "string_find",
+    "string_split",
+    "load_module",
+    "cache_lookup",
+    "cache_store",
+    "lock_acquire",
+    "lock_release",
+];
 
 fn definitions() -> String {
     let mut text = format!(
@@ -298,7 +311,8 @@ again. With `retry` set to false, they raise an error instead, which `pcall` can
 
 A request times out after 3 s, and the next one may then take the rest of the hook's `timeout`. One that cannot
 be sent, as with a wrong `proxy` or a refused certificate, is an error, so that the next server gets its turn.
-After a 429, all scripts of the daemon leave that host alone for a moment.
+After a 429, all scripts of the daemon leave that host alone for a moment. Each request waits in the
+[queue](#queue) of its `name`, which for `json` defaults to the host and port of the URL.
 
 | function | meaning |
 | --- | --- |
@@ -313,6 +327,19 @@ After a 429, all scripts of the daemon leave that host alone for a moment.
 The `options` of `json` are `name` and `retry` as in `request`, a bearer `token`, `accept`, and the fields of a
 `Request` such as `headers`. Here `accept` may also list an `HttpErrorKind`. After such an error, `json` returns
 nil and that kind.
+
+### `queue`
+
+Each API has a queue, which all scripts of a daemon share. Writes come first, then reads (`GET` and `HEAD`), and then all
+requests of `observe` and `preflight`. Nothing waits until the API has a limit, or has throttled a request. The wait
+counts towards the hook's `timeout`. Servers do not share their queues.
+
+| function | meaning |
+| --- | --- |
+| `set_limit(name, per_second, burst)` | Sets the rate limit of an API. `burst` requests (1) may go at once. Call it within a hook. |
+| `wait(name, is_write)` | Waits until the API may get a request. The module `api` calls it for you. |
+| `slow_down(name)` | Uses up the API's burst. One without a limit gets five requests a second, for 10 s. The module `api` calls it after a 429. |
+| `batch(name, entry, send)` | Lets concurrent calls share a request. One of them calls `send` with the entries of all, which returns a list with a result for each. Each call gets its own result. If `send` fails, so does that call, and the next one sends the rest. Entries and results must fit into JSON. |
 
 ### `encode`
 

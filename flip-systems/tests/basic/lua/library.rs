@@ -12,7 +12,7 @@ use crate::support::{cloud, tls};
 
 /// An engine for a folder of scripts.
 pub(super) struct Folder {
-    engine: Engine,
+    pub(super) engine: Engine,
     dir: tempfile::TempDir,
 }
 

@@ -7,4 +7,5 @@ mod hooks;
 mod https;
 mod library;
 mod plugins;
+mod queues;
 mod shipped;

@@ -13,6 +13,13 @@ export type ApiModule = {
 	validate_urls: (config: Settings, names: { string }) -> (),
 }
 
+export type QueueModule = {
+	set_limit: (name: string, per_second: number, burst: number?) -> (),
+	wait: (name: string, is_write: boolean) -> (),
+	slow_down: (name: string) -> (),
+	batch: (name: string, entry: any, send: ({ any }) -> { any }) -> any,
+}
+
 export type EncodeModule = {
 	base64: (text: string) -> string,
 	from_base64: (text: string) -> string,
@@ -58,6 +65,7 @@ export type KubeApiModule = {
 
 export type Modules = {
 	api: ApiModule, ["@flip/api"]: ApiModule,
+	queue: QueueModule, ["@flip/queue"]: QueueModule,
 	encode: EncodeModule, ["@flip/encode"]: EncodeModule,
 	ip_range: IpRangeModule, ["@flip/ip_range"]: IpRangeModule,
 	xml: XmlModule, ["@flip/xml"]: XmlModule,

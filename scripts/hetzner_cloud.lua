@@ -9,15 +9,16 @@
 
 local api = require("api")
 local ip_range = require("ip_range")
+local queue = require("queue")
 
 type FloatingIp = { id: number, server: number? }
 type Attachment = { server: number, aliases: { string } }
 -- An action that has begun. After the last one, the address is here.
 type Action = { id: number, is_last: boolean }
 
-local TURN = "hetzner_cloud: whose turn it is"
--- A call that was cut short loses its turn after so many seconds.
-local TURN_TTL = 30
+-- The id of the action that was last seen running, for so many seconds.
+local RUNNING_KEY = "hetzner_cloud: running action"
+local RUNNING_TTL = 30
 -- The error codes that mean "another action is running". Lasting errors have their statuses too.
 local BUSY_CODES = { "conflict", "locked" }
 local BUSY_STATUSES: { any } = { 409, 423 }
@@ -31,6 +32,7 @@ local function cloud(config: Settings, method: string, path: string, body: any?,
   local token = api.secret(login, "token", "HCLOUD_TOKEN")
 
   local url = (config.endpoint or "https://api.hetzner.cloud/v1") .. path
+  queue.set_limit("Hetzner", 1, 3600)
   return api.json(method, url, body, { name = "Hetzner", token = token, proxy = config.proxy, accept = accept })
 end
 
@@ -79,17 +81,35 @@ end
 
 -- Actions --------------------------------------------------------------------------------------------------
 
--- Ends the call while an action runs. Returns whether the address is here now.
-local function follow_action(action: Action, state: any): boolean
-  if state.status == "running" then
-    flip.item_state.set("action", action)
-    local polls = flip.item_state.incr("polls", 1)
-    flip.later(math.min(400 + 100 * polls, 5000), "Hetzner is moving the address")
+local function action_state(config: Settings, id: number): any
+  return cloud(config, "GET", `/actions/{id}`).action
+end
+
+-- Polls an action until it has ended, and returns its last state.
+local function await_action(config: Settings, id: number, state: any): any
+  local pause = 500
+  while state.status == "running" do
+    flip.state.set(RUNNING_KEY, id, RUNNING_TTL)
+    flip.log.debug("Hetzner is moving the address")
+    flip.sleep(pause)
+    pause = math.min(pause + 100, 5000)
+    state = action_state(config, id)
   end
 
-  flip.item_state.set("action", nil)
-  flip.item_state.set("polls", nil)
+  if flip.state.get(RUNNING_KEY) == id then
+    flip.state.set(RUNNING_KEY, nil)
+  end
   outdate_lists()
+  return state
+end
+
+-- Waits for an action of this address. Returns whether the address is here now.
+local function follow_action(config: Settings, action: Action, first_state: any): boolean
+  -- If a poll fails, the next call goes on with this action.
+  flip.item_state.set("action", action)
+  local state = await_action(config, action.id, first_state)
+  flip.item_state.set("action", nil)
+
   if state.status ~= "success" then
     local has_message = type(state.error) == "table"
     error(`Hetzner could not move it: {if has_message then state.error.message else state.status}`, 0)
@@ -98,12 +118,12 @@ local function follow_action(action: Action, state: any): boolean
 end
 
 -- Like follow_action, for the answer to a request that starts one.
-local function begin_action(answer: any, status: number, is_last: boolean): boolean
+local function begin_action(config: Settings, answer: any, status: number, is_last: boolean): boolean
   if is_busy(answer, status) then
     outdate_lists()
     flip.later(1000, "Hetzner is busy with another action on the address or the server")
   end
-  return follow_action({ id = answer.action.id, is_last = is_last }, answer.action)
+  return follow_action(config, { id = answer.action.id, is_last = is_last }, answer.action)
 end
 
 -- Floating IPs ---------------------------------------------------------------------------------------------
@@ -153,9 +173,9 @@ function floating.advance(config: Settings): boolean
       return true
     end
     answer, status = cloud(config, "POST", `{path}/unassign`, nil, BUSY_STATUSES)
-    return begin_action(answer, status, false)
+    return begin_action(config, answer, status, false)
   end
-  return begin_action(answer, status, true)
+  return begin_action(config, answer, status, true)
 end
 
 -- Returns the path of an object that this server would have to change.
@@ -194,6 +214,12 @@ end
 
 -- Hetzner does not move an alias. The old server has to lose it first, and each request names all aliases.
 function alias.advance(config: Settings): boolean
+  -- The call of another address may have ended before its action. A list from before that ends would undo it.
+  local running = flip.state.get(RUNNING_KEY)
+  if running then
+    await_action(config, running, action_state(config, running))
+  end
+
   local own, holder = attachments(config, 0)
   if own == holder then
     return true
@@ -208,7 +234,7 @@ function alias.advance(config: Settings): boolean
 
   local body = { network = tonumber(config.network), alias_ips = flip.json.array(changed.aliases) }
   local answer, status = cloud(config, "POST", `/servers/{changed.server}/actions/change_alias_ips`, body, BUSY_STATUSES)
-  return begin_action(answer, status, holder == nil)
+  return begin_action(config, answer, status, holder == nil)
 end
 
 function alias.preflight(config: Settings): string
@@ -221,36 +247,23 @@ local function kind_of(config: Settings): any
   return if config.network then alias else floating
 end
 
-local function end_turn(_: any, config: Settings)
-  if flip.state.get(TURN) == address_of(config) then
-    flip.state.set(TURN, nil)
-  end
-end
-
-local function move_here(config: Settings): boolean
+local function move_here(config: Settings)
   local action: Action? = flip.item_state.get("action")
-  if action and follow_action(action, cloud(config, "GET", `/actions/{action.id}`).action) then
-    return true
+  if action and follow_action(config, action, action_state(config, action.id)) then
+    return
   end
-  return kind_of(config).advance(config)
+
+  while not kind_of(config).advance(config) do
+    flip.sleep(100)
+  end
 end
 
-local function alive(item: any, config: Settings)
-  if not flip.state.add(TURN, address_of(config), TURN_TTL) and flip.state.get(TURN) ~= address_of(config) then
+local function alive(_: any, config: Settings)
+  flip.lock("hetzner_cloud: actions", function()
+    move_here(config)
+  end, function()
     flip.later(100, "Hetzner is moving another address to this server")
-  end
-  flip.state.set(TURN, address_of(config), TURN_TTL)
-
-  -- `flip.later` passes through `pcall`, so the address keeps its turn while it waits.
-  local has_succeeded, result = pcall(move_here, config)
-  if has_succeeded and not result then
-    flip.later(100, "Hetzner is moving the address")
-  end
-
-  end_turn(item, config)
-  if not has_succeeded then
-    error(result, 0)
-  end
+  end)
 end
 
 -- An update without fields changes nothing, but a token that may only read is refused.
@@ -289,7 +302,7 @@ local script: Script = {
   preflight = preflight,
   alive = alive,
   -- The next holder takes the address in the cloud.
-  down = end_turn,
+  down = function() end,
   observe_interval = 60000,
   observe = function(_, config) return kind_of(config).observe(config), "Hetzner has it elsewhere" end,
 }

@@ -49,29 +49,29 @@ local function robot(config: Settings, method: string, path: string, body: strin
   local login_key = `hetzner_failover: login {flip.sha256(login)}`
   local refusal = `Hetzner refuses user {user} with this password; flip asks again with another, or after 10 minutes`
 
-  -- Only one hook tries a login that may be wrong. If it gets no answer, its next call tries again.
-  local own_trial = `on trial by {flip.action} of {address_of(config)}`
-  flip.state.add(login_key, own_trial, 5)
-  local login_state = flip.state.get(login_key)
-  if login_state == "refused" then
-    error(refusal, 0)
-  elseif login_state ~= "accepted" and login_state ~= own_trial then
-    flip.later(200, "waiting for Hetzner to accept the login")
+  local function send(): Response
+    if flip.state.get(login_key) == "refused" then
+      error(refusal, 0)
+    end
+
+    local answer = api.request("Hetzner", {
+      method = method,
+      url = (config.endpoint or "https://robot-ws.your-server.de") .. path,
+      headers = {
+        authorization = `Basic {encode.base64(login)}`,
+        ["content-type"] = "application/x-www-form-urlencoded",
+      },
+      body = body,
+      timeout = if body then LONGEST_SWITCH else nil,
+      proxy = config.proxy,
+    }, { 500 }, retry)
+
+    flip.state.set(login_key, if answer.status == 401 then "refused" else "accepted", MEMORY_SECONDS)
+    return answer
   end
 
-  local answer = api.request("Hetzner", {
-    method = method,
-    url = (config.endpoint or "https://robot-ws.your-server.de") .. path,
-    headers = {
-      authorization = `Basic {encode.base64(login)}`,
-      ["content-type"] = "application/x-www-form-urlencoded",
-    },
-    body = body,
-    timeout = if body then LONGEST_SWITCH else nil,
-    proxy = config.proxy,
-  }, { 500 }, retry)
-
-  flip.state.set(login_key, if answer.status == 401 then "refused" else "accepted", MEMORY_SECONDS)
+  -- Only one hook at a time tries a login that may be wrong.
+  local answer = if flip.state.get(login_key) == "accepted" then send() else flip.lock(login_key, send)
   if answer.status == 401 then
     error(refusal, 0)
   end
@@ -155,7 +155,8 @@ end
 -- Asks for the switch. `former` is the server that has the address now.
 local function switch(config: Settings, former: string, pause: number): (boolean, string?)
   local ip, own = failover_ip(config), own_address(config)
-  local busy_key = `hetzner_failover: {ip} is leaving {former}`
+  -- Its value says why no switch is asked for just now.
+  local backoff_key = `hetzner_failover: {ip} is leaving {former}`
   local refusal_key = `hetzner_failover: {ip} cannot go to {own}`
   local failures_key = `hetzner_failover: failed switches of {ip}`
 
@@ -163,35 +164,34 @@ local function switch(config: Settings, former: string, pause: number): (boolean
   if refusal then
     return false, refusal
   end
-  -- Several addresses of one subnet need one switch. The value says why the others wait.
-  if not flip.state.add(busy_key, BUSY_REASON, LONGEST_SWITCH / 1000) then
-    flip.later(pause, flip.state.get(busy_key) or BUSY_REASON)
+
+  local backoff_reason = flip.state.get(backoff_key)
+  if backoff_reason then
+    flip.later(pause, backoff_reason)
   elseif not api.spend("Hetzner's switches", SWITCHES_PER_HOUR, 3600) then
-    flip.state.set(busy_key, nil)
     flip.later(6 * pause, LIMIT_REASON)
   end
 
-  -- The library's retry would end the call with `busy_key` set, and its short pauses would use up the
-  -- switches. A lasting error, such as a refused login, is raised by the query of the next call.
+  -- The short pauses of the library's retry would use up the switches. A lasting error, such as a refused
+  -- login, is raised by the query of the next call.
   local body = encode.form({ active_server_ip = own })
   local has_answer, status, answer = pcall(robot, config, "POST", `/failover/{ip}`, body, false)
   if not has_answer then
     local why = tostring(status)
     local failures = flip.state.incr(failures_key, 1, 3600)
     local backoff = pause * math.min(2 ^ (failures - 1), MAX_BACKOFF_PAUSES)
-    flip.state.set(busy_key, why, backoff / 1000)
+    flip.state.set(backoff_key, why, backoff / 1000)
     flip.later(backoff, why)
   end
 
   local code = error_code(answer)
-  flip.state.set(busy_key, nil)
   flip.state.set(failures_key, nil)
 
   if status == 200 or code == "FAILOVER_ALREADY_ROUTED" then
     return true, nil
   elseif code == "FAILOVER_LOCKED" then
     -- A query tells when that one has ended, and does not count as a switch.
-    flip.state.set(busy_key, BUSY_REASON, 4 * pause / 1000)
+    flip.state.set(backoff_key, BUSY_REASON, 4 * pause / 1000)
     flip.later(pause, BUSY_REASON)
   elseif code == "RATE_LIMIT_EXCEEDED" then
     flip.state.set(LIMIT_KEY, true, MEMORY_SECONDS)
@@ -199,7 +199,8 @@ local function switch(config: Settings, former: string, pause: number): (boolean
   end
 
   local why = `Hetzner answered {status}: {code}`
-  if status < 500 then
+  -- An answer without a code may be that of a proxy, which says nothing about the next request.
+  if code and status < 500 then
     flip.state.set(refusal_key, why, MEMORY_SECONDS)
   end
   return false, why
@@ -220,7 +221,13 @@ local function alive(_: any, config: Settings): (boolean, string?)
   if is_own_address(config, server) then
     return true, nil
   end
-  return switch(config, tostring(server), pause)
+
+  -- Several addresses of one subnet need one switch.
+  return flip.lock(`hetzner_failover: switch of {failover_ip(config)}`, function(): (boolean, string?)
+    return switch(config, tostring(server), pause)
+  end, function(): (boolean, string?)
+    return flip.later(pause, BUSY_REASON), nil
+  end)
 end
 
 -- Robot has no dry run. This shows that the login works, and that the account has the address.

@@ -43,7 +43,10 @@ local EXCLUDE_LABEL = "node.kubernetes.io/exclude-from-external-load-balancers"
 local ADDRESS_ANNOTATIONS = { "flip/addresses", "metallb.io/loadBalancerIPs", "metallb.universe.tf/loadBalancerIPs" }
 local SHARING_ANNOTATIONS = { "flip/allow-shared-ip", "metallb.io/allow-shared-ip", "metallb.universe.tf/allow-shared-ip" }
 
-local WATCH_SECONDS = 60
+-- A watch that has gone silent looks like one without events, so it is opened again after so many seconds.
+local WATCH_SECONDS = 10
+-- A list that was forbidden is asked for again after so many seconds.
+local FORBIDDEN_TTL = 60
 -- The names of more Services would make the URL too long.
 local MAX_SELECTED_SERVICES = 400
 -- flip's limit for `servers`.
@@ -167,7 +170,7 @@ local function read(config: Settings, kind: string, query: Settings, options: Li
   end
 
   -- The rights may be granted at any time.
-  local lifetime = if objects then nil else WATCH_SECONDS
+  local lifetime = if objects then nil else FORBIDDEN_TTL
   flip.state.set(snapshot_key(kind), { objects = objects, version = version, query = query }, lifetime)
   return objects
 end

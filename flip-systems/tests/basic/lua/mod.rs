@@ -3,6 +3,7 @@
 mod contract;
 mod definitions;
 mod docs;
+mod faults;
 mod hooks;
 mod https;
 mod library;

@@ -170,11 +170,12 @@ fn route53_writes_the_record_and_signs_it() {
 #[ignore = "system"]
 fn route53_is_asked_again_when_it_says_later() {
     const NAMES: usize = 30;
-    // Five times as fast as the real service, which accepts a burst of 50 and then 10 a second.
-    let service = Route53::new(20, 50, Duration::from_millis(25));
+    // The zone is busy for longer than the pause between two requests.
+    let service = Route53::new(5, 5, Duration::from_secs(1));
     let engine = engine();
     let config = json!({"endpoint": service.url, "zone": "/hostedzone/Z1", "address": "192.0.2.7", "access_key": "A", "secret_key": "s"});
     let names: Vec<_> = (0..NAMES).map(|n| format!("n{n}.example.com")).collect();
+    assert_eq!(run(&engine, "route53", ScriptHook::Alive, "first", &config), Ok(ScriptOutcome::Yes));
     let calls = names.iter().map(|name| {
         let call = call(&engine, "route53", ScriptHook::Alive, name, &config);
         engine.call(ScriptCall { timeout: Duration::from_secs(60), ..call })
@@ -183,8 +184,10 @@ fn route53_is_asked_again_when_it_says_later() {
         assert_eq!(ended, Ok(ScriptOutcome::Yes));
     }
     let state = service.state.lock().unwrap();
-    assert!(state.refused_as_busy > 0 && state.throttled > 0, "it was never asked again: {state:?}");
-    assert_eq!(state.changes.len(), NAMES, "each name once");
+    assert!(state.refused_as_busy > 0, "it was never asked again: {state:?}");
+    assert_eq!(state.throttled, 0);
+    assert!(state.changes.len() < NAMES / 3, "the names share their requests: {state:?}");
+    assert_eq!(state.changes.concat().matches(".example.com<").count(), NAMES, "each name once");
     for name in &names {
         assert!(state.changes.iter().any(|change| change.contains(&format!("<Name>{name}<"))), "{name}");
     }
@@ -206,6 +209,33 @@ fn route53_is_asked_again_when_it_says_later() {
     let Ok(ScriptOutcome::No(why)) = &together([engine.call(late)])[0] else { panic!() };
     assert!(why.contains("Route 53 answered 400: Rate exceeded"), "{why}");
     assert!(service.state.lock().unwrap().throttled > 1);
+}
+
+#[test]
+fn each_name_of_a_route53_batch_gets_its_own_result() {
+    let url = cloud::serve(|request| {
+        if request.contains("<Name>wrong.test<") {
+            return (
+                400,
+                "<InvalidChangeBatch><Message>not in this zone</Message></InvalidChangeBatch>".to_owned(),
+            );
+        }
+        let records = [("\\052", "192.0.2.7"), ("b", "192.0.2.8"), ("c", "192.0.2.7")].map(|(name, value)| {
+            format!("<ResourceRecordSet><Name>{name}.test.</Name><Type>A</Type><Value>{value}</Value></ResourceRecordSet>")
+        });
+        (200, records.concat())
+    });
+    let engine = engine();
+    let config =
+        json!({"endpoint": url, "zone": "Z1", "address": "192.0.2.7", "access_key": "A", "secret_key": "s"});
+    let successes = |hook| -> Vec<bool> {
+        let names = ["C.test", "wrong.test", "b.test", "*.test."];
+        let results = together(names.map(|name| engine.call(call(&engine, "route53", hook, name, &config))));
+        results.iter().map(|result| *result == Ok(ScriptOutcome::Yes)).collect()
+    };
+
+    assert_eq!(successes(ScriptHook::Alive), [true, false, true, true]);
+    assert_eq!(successes(ScriptHook::Observe), [true, false, false, true]);
 }
 
 /// Runs a hook with the timeout that docs/clouds.md recommends for its system.

@@ -13,11 +13,12 @@ mod embedding;
 mod queries;
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
 use flip_core::config::Config;
 use flip_core::event::Event;
 use flip_core::record::Record;
+use flip_core::status::Status;
 use flip_runtime::driver::Driver;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
@@ -41,9 +42,11 @@ pub struct Handle {
     /// Weak, so that the channel closes when the node ends, even if handles remain.
     events: broadcast::WeakSender<NodeEvent>,
     history: HistoryReader,
-    /// True once the loop has started. Until then, `script_host` fails the requests of scripts,
+    /// True once the loop has started. Until then, `script_host` fails the commands of scripts,
     /// because the start itself waits for scripts.
     pub(super) is_running: Arc<AtomicBool>,
+    /// The status that scripts get until then. It is made once, because each item may ask.
+    pub(super) initial_status: Arc<OnceLock<Arc<Status>>>,
 }
 
 impl Handle {
@@ -182,6 +185,7 @@ pub(super) fn channel(config: Arc<Config>) -> (Handle, LoopInbox) {
         events: inbox.events.downgrade(),
         history: reader,
         is_running: Arc::clone(&inbox.is_running),
+        initial_status: Arc::default(),
     };
     (handle, inbox)
 }

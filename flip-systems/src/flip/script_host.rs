@@ -4,11 +4,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use flip_core::Command;
 use flip_core::status::Status;
+use flip_core::{Command, Node};
 
 use super::CommandError;
 use super::handle::{Handle, RequestOrigin};
+use crate::linux::clock;
 use crate::lua::Host;
 use crate::lua::host::HostFuture;
 
@@ -34,6 +35,15 @@ impl Handle {
 
 impl Host for Handle {
     fn status(&self) -> HostFuture<Arc<Status>> {
+        if !self.is_running.load(Ordering::Acquire) {
+            // A node that starts knows its config, and has heard from nobody.
+            let status = self.initial_status.get_or_init(|| {
+                let now = clock::now();
+                Arc::new(Node::detached(self.config(), now).status(now))
+            });
+            return Box::pin(std::future::ready(Ok(Arc::clone(status))));
+        }
+
         let node = self.clone();
         self.script_request(async move { node.status_for_script().await.ok_or(CommandError::Ended) })
     }

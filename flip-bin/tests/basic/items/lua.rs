@@ -325,6 +325,19 @@ fn a_plugin_may_use_the_cluster_in_its_first_line() {
     });
 }
 
+#[test]
+fn the_observe_of_a_start_may_list_the_members() {
+    let hook = "return { alive = print, down = print, observe = function()
+        print(flip.reason .. ' beside ' .. flip.members()[2].id)
+        return false
+    end }";
+    let (_dir, local) = cluster(
+        &[("job", hook)],
+        json!({"cluster": {"system": {"items": {"alive": "job", "down": "job", "data": ["x"]}}}}),
+    );
+    wait("observe has the list", || local.log(0).contains("adopted beside b"));
+}
+
 /// Starts a cluster with the item `x` and this plugin.
 fn cluster_with_plugin(plugin: &str) -> (tempfile::TempDir, Local) {
     cluster(

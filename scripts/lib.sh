@@ -226,6 +226,7 @@ need_resource_agents() {
     need_package /lib/systemd/systemd systemd || return 1
     need_package fuser psmisc || return 1
     need_package ps procps || return 1
+    need_package modprobe kmod || return 1
     need_package /usr/lib/ocf/resource.d/heartbeat/pgsql resource-agents
 }
 

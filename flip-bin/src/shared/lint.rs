@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use flip_core::config::Executable;
+use flip_core::config::{Executable, HookContext};
 
 /// Larger scripts are skipped.
 const MAX_SCRIPT_BYTES: u64 = 1 << 20;
@@ -37,9 +37,11 @@ enum ServiceAction {
 }
 
 /// Returns all warnings about a program in the config. `is_check` is true for a health check.
-pub fn check_program(program: &Executable, is_check: bool) -> Vec<LintWarning> {
+pub fn check_program(program: &Executable, context: HookContext, is_check: bool) -> Vec<LintWarning> {
     let mut warnings = Vec::new();
-    if let Some(file) = find_read_only_write(program) {
+    if context == HookContext::Daemon
+        && let Some(file) = find_read_only_write(program)
+    {
         warnings.push(LintWarning {
             message: format!("this program writes {file}, which is read-only in flip's systemd unit"),
             help: READ_WRITE_PATHS_HELP,

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use flip_core::config::{
-    AdminConfig, Check, CheckKind, Config, Executable, IsolationPolicy, Severity, System,
+    AdminConfig, Check, CheckKind, Config, Executable, HookContext, IsolationPolicy, Severity, System,
 };
 use flip_systems::flip::files::host_name;
 use flip_systems::internal::{privileges, tls};
@@ -38,10 +38,11 @@ pub(super) fn problems(config: &Config, scripts: &Scripts, config_dir: &Path) ->
 
     for system in &config.systems {
         check_hooks(system, scripts, &mut problems);
-        check_commands(&system.checks, &system_key(&system.name, &[]), &mut problems);
+        check_commands(&system.checks, system.hooks.context, &system_key(&system.name, &[]), &mut problems);
         for (at, item) in system.items.iter().enumerate() {
             check_commands(
                 &item.checks,
+                system.hooks.context,
                 &system_key(&system.name, &["data", &at.to_string()]),
                 &mut problems,
             );
@@ -182,14 +183,14 @@ fn check_hooks(system: &System, scripts: &Scripts, problems: &mut Vec<HostProble
             continue;
         }
         let is_check = false;
-        for warning in lint::check_program(program, is_check) {
+        for warning in lint::check_program(program, system.hooks.context, is_check) {
             problems.push(HostProblem::warning(path(), warning.message, warning.help));
         }
     }
 }
 
 /// Checks the programs of health checks. `owner` is the key path of their system or item.
-fn check_commands(checks: &[Check], owner: &[String], problems: &mut Vec<HostProblem>) {
+fn check_commands(checks: &[Check], context: HookContext, owner: &[String], problems: &mut Vec<HostProblem>) {
     for (at, check) in checks.iter().enumerate() {
         let CheckKind::Exec { command, args } = &check.kind else { continue };
         let path = [owner, &["checks".into(), at.to_string(), "command".into()]].concat();
@@ -203,7 +204,7 @@ fn check_commands(checks: &[Check], owner: &[String], problems: &mut Vec<HostPro
         }
 
         let is_check = true;
-        for warning in lint::check_program(&program, is_check) {
+        for warning in lint::check_program(&program, context, is_check) {
             problems.push(HostProblem::warning(path.clone(), warning.message, warning.help));
         }
     }

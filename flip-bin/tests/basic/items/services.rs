@@ -185,5 +185,5 @@ fn check_finds_the_mistakes_in_a_group() {
     let host = Host::with_group();
     host.flip(&["check"]).unwrap();
     host.write("cluster.json", &host.read("cluster.json").replace(r#""isolated":"drop","#, ""));
-    assert!(host.flip(&["check"]).unwrap_err().contains("`isolated` is not set"));
+    assert!(host.flip(&["check"]).unwrap_err().contains("briefly active on two servers"));
 }

@@ -187,7 +187,7 @@ fn check_systems(root: &JsonNode, parsed: &ParsedConfig, scripts: &[NamedScript]
     for system in &parsed.cluster.systems {
         handlers::check(system, scripts, problems);
         hooks::check_cleanup_of_drop_items(system, parsed, problems);
-        hooks::check_services(system, scripts, problems);
+        hooks::reject_services_under_via(system, scripts, problems);
         warnings::warn_job_settings(system, scripts, problems);
         scripts::warn_unused_observe_interval(system, scripts, problems);
     }

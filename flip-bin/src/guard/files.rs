@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -70,6 +70,11 @@ impl GuardFiles {
         &self.dir
     }
 
+    /// Returns the user as which the daemon ran.
+    pub fn writer(&self) -> io::Result<u32> {
+        Ok(self.dir.join(SCRIPTS_FILE).symlink_metadata()?.uid())
+    }
+
     /// Returns the items that have a record.
     pub fn recorded_items(&self) -> Vec<ItemId> {
         let id_of = |entry: fs::DirEntry| {
@@ -113,7 +118,7 @@ impl GuardFiles {
     }
 
     pub fn read_lease(&self) -> Option<LeaseTerm> {
-        let (until, length) = self.read(LEASE_FILE).ok()?;
+        let (until, length) = serde_json::from_slice(&fs::read(self.dir.join(LEASE_FILE)).ok()?).ok()?;
         Some(LeaseTerm { until: Time::from_nanos(until), length: Duration::from_nanos(length) })
     }
 
@@ -125,7 +130,15 @@ impl GuardFiles {
     }
 
     fn read<T: DeserializeOwned>(&self, name: &str) -> io::Result<T> {
-        Ok(serde_json::from_slice(&fs::read(self.dir.join(name))?)?)
+        let file = File::open(self.dir.join(name))?;
+        // The directory may belong to a user who must not choose the programs that this process runs.
+        if file.metadata()?.uid() != rustix::process::geteuid().as_raw() {
+            return Err(io::Error::new(
+                io::ErrorKind::PermissionDenied,
+                format!("{name} belongs to another user"),
+            ));
+        }
+        Ok(serde_json::from_reader(io::BufReader::new(file))?)
     }
 
     fn write(&self, name: &str, content: &impl Serialize) -> io::Result<()> {

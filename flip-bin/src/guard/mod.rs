@@ -16,13 +16,12 @@ mod release;
 
 use std::io::{self, ErrorKind, Read as _};
 use std::os::fd::{AsFd as _, OwnedFd};
-use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::Duration;
 
+use anyhow::Context as _;
 use clap::ValueEnum as _;
 use flip_core::Time;
 use flip_core::config::privileges::PrivilegePlan;
@@ -78,7 +77,10 @@ fn command(files: &GuardFiles, lease: &LeaseFile) -> io::Result<Command> {
 /// Runs `flip guard`.
 pub fn run(args: &GuardArgs) -> Outcome {
     rustix::thread::set_name(PROCESS_NAME)?;
-    become_owner_of(&args.dir)?;
+    let files = GuardFiles::new(&args.dir);
+    if args.daemon.is_none() {
+        become_writer_of(&files)?;
+    }
     let _log = log::start(args.log, LogLevel::Info);
 
     if let Some(daemon) = args.daemon.and_then(Pid::from_raw) {
@@ -89,15 +91,14 @@ pub fn run(args: &GuardArgs) -> Outcome {
         }
     }
 
-    let files = GuardFiles::new(&args.dir);
     let are_all_down =
         crate::shared::runtime()?.block_on(release::release_all(files, args.restart_follows))?;
     Ok(if are_all_down { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// The records name programs, so they must not run with more rights than their writer has.
-fn become_owner_of(dir: &Path) -> anyhow::Result<()> {
-    let owner = dir.symlink_metadata()?.uid();
+fn become_writer_of(files: &GuardFiles) -> anyhow::Result<()> {
+    let owner = files.writer().context("cannot read the saved scripts of the daemon")?;
     if owner == 0 || !geteuid().is_root() {
         return Ok(());
     }

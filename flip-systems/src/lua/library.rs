@@ -4,7 +4,7 @@
 //! script. A call thus never reads a file, and a running one keeps its versions.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, OnceLock};
 
 use serde::{Deserialize, Serialize};
 
@@ -40,16 +40,15 @@ pub(super) struct Source {
 /// Returns the file of this name in the folder of scripts, if there is one.
 pub(super) type SourceReader<'r> = &'r dyn Fn(&str) -> Result<Option<Source>, String>;
 
-/// Returns the built-in script of this name. They are compiled at the first call.
+/// Returns the built-in script of this name. It is compiled at the first call.
 pub(super) fn script(name: &str) -> Option<&'static Arc<Script>> {
-    static COMPILED: LazyLock<[Option<Arc<Script>>; SCRIPTS.len()]> = LazyLock::new(|| {
-        SCRIPTS.map(|(name, text)| {
-            Script::compile(name, &format!("{name}.lua"), text.as_bytes()).ok().map(Arc::new)
-        })
-    });
+    static COMPILED: [OnceLock<Option<Arc<Script>>>; SCRIPTS.len()] =
+        [const { OnceLock::new() }; SCRIPTS.len()];
 
     let position = SCRIPTS.iter().position(|(known, _)| *known == name)?;
-    COMPILED[position].as_ref()
+    let (_, text) = SCRIPTS[position];
+    let compile = || Script::compile(name, &format!("{name}.lua"), text.as_bytes()).ok().map(Arc::new);
+    COMPILED[position].get_or_init(compile).as_ref()
 }
 
 /// Returns the modules that a text requires, directly or through others, by name. A missing one is

@@ -10,8 +10,9 @@ mod directory;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
+use flip_runtime::os::lock;
 use mlua::StdLib;
 use mlua::chunk::Compiler;
 
@@ -91,7 +92,7 @@ impl Script {
         let mut modules = Modules::new();
         for (module_name, module) in library::required_by(&text, read)? {
             libraries |= sandbox::required_libraries(&module.text);
-            let compiled = CompiledModule { bytecode: compile_source(&module)?, file: module.file };
+            let compiled = CompiledModule { bytecode: compile_module(&module)?, file: module.file };
             modules.insert(module_name, compiled);
         }
 
@@ -203,6 +204,16 @@ fn decode(file: String, text: &[u8]) -> Result<Source, String> {
 
     // Some editors begin a file with a byte order mark.
     Ok(Source { text: text.trim_start_matches('\u{feff}').to_owned(), file })
+}
+
+/// Most scripts share the built-in modules, so each of those is compiled only once.
+fn compile_module(module: &Source) -> Result<Vec<u8>, String> {
+    static BUILT_IN: Mutex<BTreeMap<String, Result<Vec<u8>, String>>> = Mutex::new(BTreeMap::new());
+
+    if !module.file.starts_with(library::BUILT_IN_PREFIX) {
+        return compile_source(module);
+    }
+    lock(&BUILT_IN).entry(module.file.clone()).or_insert_with(|| compile_source(module)).clone()
 }
 
 fn compile_source(Source { file, text }: &Source) -> Result<Vec<u8>, String> {

@@ -6,7 +6,7 @@ export type Request = {
 	lines: number?, proxy: string?, unix_socket: string?,
 }
 export type Response = { status: number, headers: { [string]: string }, all_headers: { [string]: { string } }, body: string }
-export type ExecOptions = { timeout: number?, stdin: string?, env: { [string]: string }? }
+export type ExecOptions = { timeout: number?, stdin: string?, env: { [string]: string }?, tail: boolean? }
 export type Member = {
 	id: string, address: string, state: "unknown" | "up" | "suspect" | "down" | "left", is_self: boolean,
 	arbiter: boolean, drained: boolean, inactive: { string }, generation: string,
@@ -18,6 +18,7 @@ export type Settings = { [string]: any }
 export type Hook = (item: any, config: Settings) -> ...any
 export type Script = {
 	settings: { string }?, observe_interval: number?, preflight_interval: number?,
+	runs_services: boolean?, needs_host: boolean?,
 	alive: Hook?, down: Hook?, observe: Hook?, announce: Hook?, preflight: Hook?, check: Hook?, post: Hook?,
 	items: ((config: Settings, version: string?) -> ...any)?,
 	validate_config: ((config: Settings, items: { Settings }) -> ...any)?,
@@ -123,8 +124,10 @@ declare flip: {
 		null: any,
 	},
 	ip: {
-		--- Adds an IP address to an interface. Nothing removes it if the daemon dies. So it is better to list the address in the config, and name your script under the system's key [`via`](lua.md#addresses-with-a-script-via): flip then adds the address itself, and calls the script afterwards.
+		--- Adds an IP address to an interface. Only your `down` removes it. So it is better to list the address in the config, and name your script under the system's key [`via`](lua.md#addresses-with-a-script-via): flip then adds the address itself, and calls the script afterwards.
 		add: (address: string, interface: string) -> (),
+		--- Returns whether flip has added the address.
+		has: (address: string, interface: string) -> boolean,
 		--- Removes an IP address from an interface.
 		del: (address: string, interface: string) -> (),
 		--- Tells the other hosts of the network that the address is here, as by gratuitous ARP.

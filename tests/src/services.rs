@@ -13,6 +13,9 @@ use crate::local::{KEY, name};
 use crate::machine::Machine;
 use crate::postgres;
 
+/// The files in `examples/systemd`.
+pub const UNITS: [&str; 4] = ["flip.service", "flip-run@.service", "flip-host@.service", "flip-host@.socket"];
+
 /// Installs a program as `flip`, with the shipped units and a config.
 ///
 /// # Errors
@@ -20,7 +23,7 @@ use crate::postgres;
 pub fn install_flip(machine: &Machine, program: &Path, config: &Value) -> anyhow::Result<()> {
     machine.write("/usr/bin/flip", &std::fs::read(program)?)?;
     let units = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/systemd");
-    for unit in ["flip.service", "flip-run@.service", "flip-host@.service", "flip-host@.socket"] {
+    for unit in UNITS {
         machine.write(&format!("/lib/systemd/system/{unit}"), &std::fs::read(units.join(unit))?)?;
     }
 

@@ -34,19 +34,27 @@ fn calls_of(command: &mut Command, dir: &Path) -> Vec<String> {
 fn the_lua_script_of_the_readme_starts_and_stops_its_unit() {
     let temporary = tempfile::tempdir().unwrap();
     let (dir, script) = (temporary.path(), &blocks("README.md", "lua")[0]);
-    let system =
-        script.lines().filter_map(|line| line.strip_prefix("-- ")).find(|line| line.starts_with('"'));
+    let system = blocks("README.md", "jsonc")[0].replace("systemd", "service");
     let servers = r#""servers": {"a": {"ip": "127.0.0.1", "systems": ["jobs"]}}"#;
-    let config = format!(r#"{{"id": "a", {servers}, "cluster": {{"system": {{{}}}}}}}"#, system.unwrap());
+    let config = format!(r#"{{"id": "a", {servers}, "cluster": {{"system": {{{system}}}}}}}"#);
     fs::write(dir.join("cluster.json"), config).unwrap();
     fs::create_dir(dir.join("scripts")).unwrap();
     fs::write(dir.join("scripts/service.lua"), script).unwrap();
+    stand_in(dir, "logger");
     stand_in(dir, "systemctl");
-    for (hook, action) in [("alive", "start"), ("down", "stop"), ("observe", "is-active")] {
+    // The unit is active once this hook has started it.
+    let shows_state = "grep -qx start calls && echo ActiveState=active || echo ActiveState=inactive";
+    fs::write(dir.join("systemctl"), fs::read_to_string(dir.join("systemctl")).unwrap() + shows_state)
+        .unwrap();
+
+    let calls = |hook| {
         let mut command = Command::new(flip());
         command.current_dir(dir).args(["hook", "run", "--config", "cluster.json", "jobs", hook, "reports"]);
-        assert_eq!(calls_of(&mut command, dir), [action, "reports"]);
-    }
+        calls_of(&mut command, dir).join(" ")
+    };
+    let alive = calls("alive");
+    assert!(alive.contains(" start -- reports") && alive.ends_with("reports now runs on a"), "{alive}");
+    assert!(calls("down").ends_with(" stop -- reports"));
 }
 
 #[test]

@@ -138,7 +138,7 @@ fn the_cron_leader_moves() {
     };
     assert_eq!(leaders(&example), ["a"]);
     example.local.kill(0).unwrap();
-    wait("another leads", || leaders(&example).len() == 2);
+    wait("only another leads", || matches!(leaders(&example)[..], ["b" | "c"]));
     example.local.start(0).unwrap();
     wait("one leads again", || leaders(&example).len() == 1);
 }

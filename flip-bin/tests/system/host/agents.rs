@@ -89,9 +89,17 @@ fn three_agents_survive_each_failure_and_never_run_twice() {
     services.lab.mend(0).unwrap();
     wait_healthy(&a);
 
-    // The broken file keeps the daemon from coming back, and from cleaning up by itself.
-    b.type_in("echo >/etc/flip/cluster.json; systemctl kill --signal KILL flip").unwrap();
-    wait_served("kill", 0, &a);
+    let started = || services.query("select pg_postmaster_start_time()").ok();
+    let before = started();
+    b.type_in("systemctl kill --kill-who main --signal KILL flip").unwrap();
+    wait("the database has started anew", &b, &|| started().is_some_and(|now| Some(now) != before));
+    wait_healthy(&b);
+
+    // This time the guard dies too, and the broken file keeps the daemon from coming back.
+    let holder = services.serving_host().unwrap();
+    let machines = [&a, &b];
+    machines[holder].type_in("echo >/etc/flip/cluster.json; systemctl kill --signal KILL flip").unwrap();
+    wait_served("kill", 1 - holder, machines[holder]);
 
     let rows = services.query("select string_agg(what, ' ' order by n) from log").unwrap();
     assert_eq!(rows, "start crash drain reboot cut kill");

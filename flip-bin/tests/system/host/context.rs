@@ -98,11 +98,11 @@ fn only_root_can_give_a_system_the_context_of_the_host() {
 fn the_context_of_the_host_also_runs_the_commands_of_first() {
     let lab = Lab::new(1).unwrap();
     let first = json!([{ "start": "mount -t tmpfs disk /srv", "stop": "umount /srv" }]);
-    let item = json!({ "name": "shop", "ip": vip(0), "interface": "eth0", "first": first });
-    let machine = machine_with(
-        &lab,
-        &json!({ "alive": "ip_up", "down": "ip_down", "context": "host", "data": [item] }),
-    );
+    let item = json!({ "name": "shop", "ip": vip(0), "first": first });
+    let system = json!({
+        "alive": "ip_up", "down": "ip_down", "context": "host", "config": { "interface": "eth0" }, "data": [item],
+    });
+    let machine = machine_with(&lab, &system);
     machine.type_in("systemctl enable flip-host@db; systemctl start flip").unwrap();
     wait(&machine, "mountpoint /srv && flip holds shop");
 

@@ -161,7 +161,7 @@ fn a_stop_that_is_longer_than_the_lease_ends_in_order_and_gets_a_warning() {
     cluster.local.signal(0, Signal::TERM).unwrap();
     assert_eq!(cluster.calls_until_on("b"), "alive a, down a, alive b, ");
     assert!(cluster.local.wait(0).unwrap().success());
-    assert!(!cluster.local.log(0).contains("unclean"), "{}", cluster.local.log(0));
+    assert!(!cluster.local.log(0).contains("hook failed"), "{}", cluster.local.log(0));
 
     cluster.local.start(0).unwrap();
     let warns = |status: &Status| status.hints.iter().any(|hint| hint.contains("`down` of x took"));

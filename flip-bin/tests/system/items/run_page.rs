@@ -9,6 +9,7 @@ use std::time::Instant;
 use flip_tests::lab::{Lab, Who, host_ip, vip};
 use flip_tests::machine::{Machine, text};
 use flip_tests::probe::wait_held;
+use flip_tests::services::UNITS;
 use flip_tests::until::until;
 use serde_json::{Value, json};
 
@@ -148,8 +149,9 @@ fn the_examples_of_the_page_work_as_they_are_typed() {
     };
     for one in machines.up() {
         one.write("/usr/bin/flip", &flip).unwrap();
-        one.write("/etc/systemd/system/flip.service", &unit("flip.service")).unwrap();
-        one.write("/etc/systemd/system/flip-run@.service", &unit("flip-run@.service")).unwrap();
+        for name in UNITS {
+            one.write(&format!("/etc/systemd/system/{name}"), &unit(name)).unwrap();
+        }
         one.write("/etc/flip/key", &b"7".repeat(64)).unwrap();
         one.write("/etc/flip/cluster.json", config().as_bytes()).unwrap();
         let own = "[Unit]\nStartLimitIntervalSec=0\n[Service]\nTimeoutStopSec=2\nExecStart=/usr/bin/worker --queue mails\n[Install]\nWantedBy=multi-user.target\n";

@@ -213,11 +213,11 @@ fn built_in_scripts_test_their_settings_and_their_standbys() {
         let script =
             Scripts::default().get(name).map(Arc::clone).unwrap_or_else(|| panic!("{name} does not compile"));
         assert!(matches!(script.form, script::Form::Functions(_)), "{name}");
-        let text =
-            std::fs::read_to_string(format!("{}/../scripts/{name}.lua", env!("CARGO_MANIFEST_DIR"))).unwrap();
-        for key in ["settings = {", "preflight = ", "validate_config = "] {
-            assert!(text.contains(key), "{name} lacks {key}");
-        }
+        let text = format!(
+            "local it = require('@flip/{name}'); assert(#it.settings > 0 and it.preflight and it.validate_config); return it"
+        );
+        let extended = script::Script::compile("own", "own.lua", text.as_bytes()).unwrap();
+        assert_eq!(extended.form, script.form, "{name}");
     }
 }
 

@@ -114,7 +114,7 @@ const FOLDERS: [Folder; 10] = [
         path: &["commands"],
         layers: &[
             "output table",
-            "export hook release simulate status",
+            "executor export hook release simulate status",
             "check demo inspect",
             "init pending run",
             "evict first_results operate top",

@@ -22,6 +22,8 @@ use crate::support::cloud;
 /// Calls the function that `flip.reason` names, because an engine has no call for `preflight`. A
 /// pool takes its address by listing and watching until nothing is left to publish.
 const DRIVER: &str = r#"
+-- The variables of the user could name real keys and endpoints.
+flip = setmetatable({ env = function() return nil end }, { __index = flip })
 local script = require("provider")
 
 local function publish(config)
@@ -35,7 +37,7 @@ end
 
 return { alive = function(item, config)
     -- Other sources of keys would be asked outside the mock.
-    assert(require("aws_api").source(config) == "instance", "run this test without the variables AWS_*")
+    assert(require("aws_api").source(config) == "instance")
 
     if script.items and flip.reason ~= "preflight" then
         return publish(config)

@@ -199,6 +199,18 @@ mod tests {
     }
 
     #[test]
+    fn the_next_server_tries_if_alive_fails_too() {
+        for mut cluster in clusters() {
+            (0..3).for_each(|node| report(&mut cluster, node, Err("503")));
+
+            cluster.effects.broken = Some(0);
+            cluster.feed(0, NodeInput::Observed { item: ITEM, present: false });
+            cluster.run(MS(10_000));
+            assert!(matches!(cluster.holders()[..], [1 | 2]), "{:?}", cluster.states());
+        }
+    }
+
+    #[test]
     fn one_server_tries_anyway_if_all_have_failed() {
         for mut cluster in clusters() {
             (0..3).for_each(|node| report(&mut cluster, node, Err("503")));

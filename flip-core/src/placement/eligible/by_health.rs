@@ -65,8 +65,9 @@ impl ItemEligibility<'_> {
         let is_unhealthy = |server| (self.fitness)(server) == Fitness::Unhealthy;
 
         if !self.checked {
-            // A link that is back, but not for long, is better than none.
-            return nonempty_subset(ready, is_unproven);
+            // A link that is back, but not for long, is better than none. So is a server whose
+            // `preflight` fails, until its `alive` has failed too.
+            return nonempty_subset(ready, |server| is_unproven(server) && !(self.failing)(server));
         }
         if !self.keep {
             return None;

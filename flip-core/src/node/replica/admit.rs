@@ -107,7 +107,8 @@ impl Replica {
             return Ok(Admission::NeedsConsent);
         }
 
-        let remarks = self.config_remarks(&change, &composed);
+        let remarks =
+            self.config_remarks(&change, &composed) + &service_restart_remark(change.present, wanted, &items);
         let host_remarks =
             host_remarks(wanted, &items, answers, requests.iter().any(EditRequest::is_dry_run));
         let marks = self.stored_change(&change);
@@ -226,6 +227,26 @@ fn protected_standing(request: &EditRequest) -> Option<Standing> {
         // At the first start of a cluster, no item is up yet when the servers merge their files.
         Requester::StartupMerge => Some(Standing::Expected),
         _ => Some(Standing::Held),
+    }
+}
+
+/// Names the running services that a change stops and starts, which takes them far longer than an
+/// address.
+fn service_restart_remark(present: &Model, wanted: &Model, items: &[AffectedItem]) -> String {
+    let restarted_name = |item: &AffectedItem| {
+        let system = &wanted.systems[item.at.system];
+        let new = wanted.item_at(item.at);
+        let former =
+            present.systems.iter().find(|former| former.hooks.runs_services && former.name == system.name)?;
+        let old = &former.items[former.items.position_of(new.id)?];
+
+        let is_same = former.is_same_for_hooks(system) && system.are_specs_same_for_hooks(old, new);
+        (!is_same && item.standing >= Standing::Held).then_some(new.name.as_str())
+    };
+
+    match &items.iter().filter_map(restarted_name).collect::<Vec<_>>()[..] {
+        [] => String::new(),
+        names => format!("; this restarts {}", join_first_names(names)),
     }
 }
 

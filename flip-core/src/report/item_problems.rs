@@ -2,7 +2,7 @@
 //! contains this `ItemStatus`.
 
 use crate::base::event::ItemState;
-use crate::report::status::{CheckHealth, CheckStatus, ItemStatus};
+use crate::report::status::{CheckHealth, CheckStatus, ItemStatus, PREFLIGHT_CHECK};
 
 impl ItemStatus {
     /// Returns whether the item's `failure` on the server `me` is no real failure: its script has
@@ -43,7 +43,9 @@ impl ItemStatus {
             problems.push(unusable.why.clone());
         }
         let failed_checks = self.checks.iter().filter(|check| check.health == CheckHealth::Unhealthy);
-        problems.extend(failed_checks.map(describe_failed_check));
+        // A preflight only foretells the failure of a hook, and must not crowd out its error.
+        let shown = failed_checks.filter(|check| self.failure.is_none() || check.check != PREFLIGHT_CHECK);
+        problems.extend(shown.map(describe_failed_check));
         if let Some(failure) = &self.failure {
             problems.push(failure.error.clone());
         }

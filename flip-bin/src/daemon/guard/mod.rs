@@ -153,11 +153,14 @@ impl HookGuard {
 
             let began = clock::now();
             let result = hook.await;
-            // Under a lost lease, a script may cut the stop short.
-            let is_whole_stop = was_up && result.is_ok() && reason != Reason::LeaseLost;
+            // A lost lease cuts the stop short. After any other failure, a longer lease is no remedy.
+            let is_measured = result.is_ok() || reason == Reason::LeaseLost;
+            let is_whole_stop = was_up && reason != Reason::LeaseLost;
 
             let mut state = lock(&guard.0);
-            if let Some(durations) = state.slow_downs.record(id, clock::now().since(began), is_whole_stop) {
+            if is_measured
+                && let Some(durations) = state.slow_downs.record(id, clock::now().since(began), is_whole_stop)
+            {
                 state.writer.queue(move |files| files.write_durations(&durations));
             }
             result.inspect(|()| state.forget(id))

@@ -90,8 +90,10 @@ fn item_problems(status: &Status, config: &Config) -> BTreeMap<String, String> {
 
 /// Returns why an item fails on this server, whose id is `me`; `None` if it does not.
 fn failure_reason(item: &ItemStatus, me: &str, config: &Config) -> Option<String> {
-    let is_failing =
-        item.holders.iter().any(|holder| holder.server == me && holder.state == ItemState::Failing);
+    let is_failing = item.holders.iter().any(|holder| {
+        holder.server == me
+            && matches!(holder.state, ItemState::Failing | ItemState::Releasing | ItemState::Unclean)
+    });
     // A script's `preflight` hook tests whether this server could take the item over. It is listed
     // among the checks only while it fails.
     let has_preflight = item.checks.iter().any(|check| check.check == PREFLIGHT_CHECK);

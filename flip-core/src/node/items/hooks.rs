@@ -78,15 +78,10 @@ impl Items {
             base.leases.record_hook_lifetime(&mut base.cx, at, lifetime);
         }
 
-        let mut timeout = base.cx.config.hook_timeout(at.system);
-        if self.must_end_within_lease(base, at, action) {
-            if base.leases.lease_allows_holding(&base.cx, at, base.cx.now) {
-                self.table.item_mut(at).hooks.depends_on_renewals = true;
-            } else {
-                timeout = timeout.min(base.leases.down_hook_timeout(base.cx.now));
-            }
-        }
-
+        let timeout = match action {
+            HookAction::Down => self.limit_new_down_hook(base, at),
+            HookAction::Alive | HookAction::Announce => base.cx.config.hook_timeout(at.system),
+        };
         let id = self.table.allocate_hook_id();
         self.table.hooks.insert(id, (at, action));
         self.table.queue.hook_started(at.system, action);
@@ -94,15 +89,6 @@ impl Items {
 
         let call = HookCall { id, item: at, action, reason: why, timeout, lifetime };
         base.cx.emit(Effect::Hook(call));
-    }
-
-    /// Returns whether only the lease keeps other servers from the item while this hook runs. An
-    /// unclean item is protected by its flag, so its `down` gets the time that it needs.
-    fn must_end_within_lease(&self, base: &LowerLayers, at: ItemRef, action: HookAction) -> bool {
-        action == HookAction::Down
-            && base.needs_lease(at)
-            && !base.cx.released_by_kernel(at)
-            && self.local_state(at) != ItemState::Unclean
     }
 
     /// Handles the result of a hook: changes the state of its item, or schedules a retry.
@@ -117,7 +103,7 @@ impl Items {
         let hooks = &mut self.table.item_mut(at).hooks;
         debug_assert_eq!(hooks.running, Some(hook), "an item must know its running hook");
         hooks.running = None;
-        hooks.depends_on_renewals = false;
+        hooks.down_limit = None;
         let giving_up = std::mem::take(&mut hooks.giving_up);
         let requested_delay = hooks.requested_delay.take();
         let deferred_since = hooks.deferred_since.take();

@@ -29,7 +29,7 @@ use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::leases::KernelLifetime;
 use crate::node::leases::releases::PendingRelease;
-use crate::rules::lease::{LeaseTerm, MAX_KERNEL_EXPIRY_DELAY, max_requested_lease, quarantine_duration};
+use crate::rules::lease::{MAX_KERNEL_EXPIRY_DELAY, max_requested_lease, quarantine_duration};
 
 /// How long a release message waits while other hooks run, so that the releases which those hooks
 /// cause can share its datagram.
@@ -146,25 +146,10 @@ impl Items {
                 release_at = deadline.map(|end| end - base.leases.release_margin(&base.cx, at, now));
             }
             ItemState::Active | ItemState::Acquiring => self.schedule_urgent_release(base, at),
-            ItemState::Releasing => release_at = self.limit_down_hook(base, at),
+            ItemState::Releasing => release_at = self.enforce_down_limit(base, at),
             _ => {}
         }
         CheckedLease { is_settled, release_at }
-    }
-
-    /// Cancels a `down` hook that would outlast the lease, because the renewals have failed. Returns
-    /// when that will be so, if such a hook still runs.
-    fn limit_down_hook(&mut self, base: &mut LowerLayers, at: ItemRef) -> Option<Time> {
-        let hooks = &mut self.table.item_mut(at).hooks;
-        let hook = hooks.running.filter(|_| hooks.depends_on_renewals)?;
-
-        let deadline = base.leases.lease_term(&base.cx, at).map(LeaseTerm::down_deadline);
-        if deadline > Some(base.cx.now) {
-            return deadline;
-        }
-        hooks.depends_on_renewals = false;
-        base.cx.emit(Effect::Cancel { hook });
-        None
     }
 
     fn schedule_urgent_release(&mut self, base: &mut LowerLayers, at: ItemRef) {

@@ -11,6 +11,7 @@ use crate::base::id::ServerHash;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 use crate::node::items::announce_reports::AnnouncementReport;
+use crate::node::items::down_limit::DownLimit;
 use crate::node::items::duplicate_holders::DuplicateHolder;
 use crate::node::items::holder_probe::HolderProbe;
 use crate::node::items::monitor::MonitorState;
@@ -56,8 +57,8 @@ pub(crate) struct HookRuns {
     /// called again after that delay. If it succeeds, the delay is the interval of `observe`, the
     /// periodic call that checks whether the item is still here.
     pub(crate) requested_delay: Option<Duration>,
-    /// True while a `down` hook runs that has to be cancelled if the lease is not renewed.
-    pub(crate) depends_on_renewals: bool,
+    /// The condition on which the running `down` hook is cancelled before its timeout.
+    pub(super) down_limit: Option<DownLimit>,
     /// Since when the `alive` hook has asked to be called later.
     pub(crate) deferred_since: Option<Time>,
     /// No hook starts before this time.

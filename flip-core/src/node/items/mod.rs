@@ -35,6 +35,7 @@ pub(crate) mod changes;
 mod cluster_state;
 pub(crate) mod config_skew;
 pub(crate) mod demand;
+mod down_limit;
 mod duplicate_holders;
 mod eligibility;
 pub(crate) mod failback;

@@ -72,6 +72,9 @@ impl Items {
         self.shorten_cool_down(base, at);
         self.observe_if_due(base, at);
         if self.table.item(at).hooks.running.is_some() {
+            if let Some(deadline) = self.enforce_down_limit(base, at) {
+                base.cx.timers.set_earlier(NodeTimer::Item(at), deadline);
+            }
             return None;
         }
 

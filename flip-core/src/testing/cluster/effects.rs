@@ -71,6 +71,8 @@ pub(crate) struct HostEffects {
     pub(crate) check_answers: Vec<CheckAnswer>,
     /// The host on which hooks fail to bring an item up.
     pub(crate) broken: Option<usize>,
+    /// The host of each hook that was cancelled.
+    pub(crate) cancelled_hooks: Vec<usize>,
     /// The interfaces that hosts lack.
     pub(crate) missing_interfaces: BTreeSet<(usize, &'static str)>,
     /// The provider of a script's item. It plays the `alive` hooks and `observe`.
@@ -187,8 +189,8 @@ impl TestCluster {
                 let answered = other.map(|server| Neighbour { server: Some(server), mac: [2; 6] });
                 self.schedule(at, Duration::ZERO, Pending::Input(NodeInput::Probed { item, answered }));
             }
+            Effect::Cancel { .. } => self.effects.cancelled_hooks.push(at),
             Effect::Post(_)
-            | Effect::Cancel { .. }
             | Effect::StopAnnouncing { .. }
             | Effect::PingWitness { .. }
             | Effect::Query { .. } => {}

@@ -43,7 +43,7 @@ local function is_busy(answer: any, status: number): boolean
   end
 
   local problem = answer and answer.error or {}
-  if not table.find(BUSY_CODES, problem.code or "") then
+  if not table.find(BUSY_CODES, tostring(problem.code)) then
     error(`Hetzner answered {status}: {problem.message or problem.code}`, 0)
   end
   return true

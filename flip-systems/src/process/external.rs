@@ -176,10 +176,13 @@ impl OutputTail {
     }
 
     fn last_line(&self) -> Option<String> {
-        let output = lock(&self.0);
-        let text = String::from_utf8_lossy(&output);
-        text.lines().map(str::trim).rfind(|line| !line.is_empty()).map(one_line)
+        last_line(&lock(&self.0))
     }
+}
+
+/// Returns the last line of an output that is not blank.
+pub(crate) fn last_line(output: &[u8]) -> Option<String> {
+    String::from_utf8_lossy(output).lines().map(str::trim).rfind(|line| !line.is_empty()).map(one_line)
 }
 
 #[cfg(test)]

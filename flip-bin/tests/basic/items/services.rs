@@ -113,7 +113,7 @@ fn a_group_starts_in_order_is_repaired_from_its_fault_on_and_stops_in_reverse() 
 #[ignore = "system"]
 fn a_fault_at_any_call_keeps_the_order_and_is_never_taken_for_success() {
     let host = Host::with_group();
-    for fault in 1..=9 {
+    for fault in 1..=10 {
         for (hook, wanted) in [("alive", [true; 3]), ("down", [false; 3])] {
             host.write("fault", &fault.to_string());
             let result = host.hook(hook);
@@ -141,10 +141,14 @@ fn an_agent_gets_its_parameters_and_the_timeouts_of_its_metadata() {
         host.hook(hook).unwrap();
         assert_eq!(host.read("seen"), format!("5432 open sesame {timeout}\n"));
     }
+}
 
-    let host = Host::new(&json!({ "name": "x", "agent": "Fake", "timeouts": { "start": "100ms" } }));
-    host.write("start-x", "sleep 600");
-    host.assert_fails("alive", "Fake start timed out after 0.1 s");
+#[test]
+#[ignore = "system"]
+fn an_agent_that_times_out_leaves_its_last_line() {
+    let host = Host::new(&json!({ "name": "x", "agent": "Fake", "timeouts": { "start": "1s" } }));
+    host.write("start-x", "echo ERROR: it is busy >&2; sleep 600");
+    host.assert_fails("alive", "Fake start timed out after 1 s: it is busy");
 }
 
 #[test]
@@ -160,6 +164,10 @@ fn preflight_says_why_an_agent_cannot_run() {
         host.write("meta", &metadata);
         host.assert_fails("preflight", expected);
     }
+
+    let host = Host::new(&json!({ "name": "x", "agent": "Fake", "validate": false }));
+    host.write("validate-all-x", "exit 5");
+    host.hook("preflight").unwrap();
 }
 
 #[test]

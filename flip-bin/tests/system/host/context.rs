@@ -136,3 +136,20 @@ fn a_unit_starts_after_its_address_and_is_killed_before_its_lease_ends() {
     machine.type_in("systemctl kill --signal KILL flip").unwrap();
     wait(&machine, &format!("systemctl is-failed stubborn && ! {has_address}"));
 }
+
+#[test]
+#[ignore = "interop"]
+fn a_change_restarts_a_unit_and_a_shutdown_does_not_wait_in_a_circle() {
+    let lab = Lab::new(1).unwrap();
+    let system = json!({ "alive": "systemd", "down": "systemd", "isolated": "drop", "data": ["app"] });
+    let machine = machine_with(&lab, &system);
+    let unit = b"[Unit]\nBefore=flip.service\n[Service]\nExecStart=sleep 900\n";
+    machine.write("/etc/systemd/system/app.service", unit).unwrap();
+    machine.type_in("systemctl start flip").unwrap();
+    wait(&machine, "systemctl is-active app && flip status");
+
+    let answer = machine.type_in("flip item set db app unit=app.service").unwrap();
+    assert!(answer.contains("this restarts app"), "{answer}");
+    wait(&machine, "systemctl is-active app && flip status");
+    machine.shut_down().unwrap();
+}

@@ -14,6 +14,7 @@ use tokio::process::Command;
 use super::arguments::{bytes, field, optional_field, reject_unknown_keys, string_pairs, timeout};
 use super::{ApiContext, ApiResult};
 use crate::lua::limits::MAX_TEXT_BYTES;
+use crate::process::external::last_line;
 use crate::process::launcher::Launcher;
 use crate::process::runner::{self, RunError, RunOptions};
 
@@ -136,7 +137,11 @@ pub(in crate::lua) async fn run(request: ExecRequest) -> Result<ExecOutput, Stri
         Ok(Ok(status)) => status,
         Ok(Err(RunError::NotStarted(why))) => return Err(format!("exec: {why}")),
         Ok(Err(RunError::Aborted(why))) => return Err(format!("exec: {name}: {why}")),
-        Err(_) => return Err(format!("exec: {name} timed out after {timeout:?}")),
+        Err(_) => {
+            let said =
+                last_line(stderr.make_contiguous()).map(|line| format!(": {line}")).unwrap_or_default();
+            return Err(format!("exec: {name} timed out after {timeout:?}{said}"));
+        }
     };
 
     let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default());

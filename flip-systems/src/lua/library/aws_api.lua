@@ -44,7 +44,7 @@ function aws.metadata(config: Settings, path: string, retry: boolean?): string?
   local base = string.gsub(endpoint, "/$", "")
   local token_key = `aws: token of {base}`
 
-  local function ask(method: string, rest: string, headers: { [string]: string }): string?
+  local function ask(method: string, rest: string, headers: Settings): string?
     local request: Request = { method = method, url = `{base}/latest/{rest}`, headers = headers }
     local answer = api.request("the metadata service", request, nil, retry)
     if answer.status == 404 and method == "GET" then
@@ -261,7 +261,7 @@ function aws.request(
   request: Request,
   accept: { any }?
 ): (string, number)
-  request.headers = signed_headers(request, service, region, credentials(config))
+  request.headers = signed_headers(request, service, region, credentials(config)) :: any
   request.proxy = config.proxy
   local answer = api.request(name, request, { 503 })
   if answer.status == 200 then

@@ -28,15 +28,15 @@ local function parse_duration(text: string): number?
   return if factor then (tonumber(count) :: number) * factor else nil
 end
 
-local function attribute(tag: string, name: string): string?
-  local _, value = string.match(tag, `%s{name}%s*=%s*(["'])(.-)%1`)
+local function attribute(tag: string?, name: string): string?
+  local _, value = string.match(tag or "", `%s{name}%s*=%s*(["'])(.-)%1`)
   return value
 end
 
 local function parse_metadata(xml: string): Metadata
   local metadata: Metadata = { timeouts = {}, is_required = {} }
   local parameter = ""
-  for element, tag: any in string.gmatch((string.gsub(xml, "<!%-%-.-%-%->", "")), "<(%a+)(%s[^>]*)>") do
+  for element, tag in string.gmatch((string.gsub(xml, "<!%-%-.-%-%->", "")), "<(%a+)(%s[^>]*)>") do
     local name = attribute(tag, "name") or ""
     if element == "action" then
       -- `monitor` is listed for each depth and role.
@@ -108,17 +108,17 @@ local function environment(agent: Agent, action: string, timeout: number, interv
   return env
 end
 
--- Returns the line that best says why an action has failed.
-local function exit_reason(lines: { string }): string?
-  for _, pattern in { "^ocf%-exit%-reason:(.+)", "ERROR: (.+)", "%S.*" } do
+-- Appends the line of an agent that best says why its action has failed.
+local function with_reason(outcome: string, lines: { string }): string
+  for _, pattern in { "^ocf%-exit%-reason:(.+)", "ERROR: (.+)", "%u+: (.+)", "%S.*" } do
     for at = #lines, 1, -1 do
       local found = string.match(lines[at], pattern)
       if found then
-        return found
+        return `{outcome}: {found}`
       end
     end
   end
-  return nil
+  return outcome
 end
 
 -- Returns the exit code, and its meaning for the operator.
@@ -130,12 +130,15 @@ local function run(agent: Agent, action: string, interval: number?): (number, st
 
   local configured = parse_duration((agent.spec.timeouts or {})[action] or "")
   local timeout = math.min(configured or metadata.timeouts[action] or DEFAULT_TIMEOUT, agent.time_left())
-  local options = { env = environment(agent, action, timeout, interval or 0), timeout = timeout, tail = true }
+  local env = environment(agent, action, timeout, interval or 0)
+  local options: ExecOptions = { env = env, timeout = timeout, tail = true }
 
   local began = os.clock()
   local has_exited, code, _, stderr = pcall(flip.exec, path_of(agent), { action }, options)
   if not has_exited and (os.clock() - began) * 1000 >= timeout then
-    return ERR_GENERIC, `{agent.type} {action} timed out after {timeout / 1000} s`
+    -- The error ends with the agent's last line.
+    local outcome = `{agent.type} {action} timed out after {timeout / 1000} s`
+    return ERR_GENERIC, with_reason(outcome, { string.match(tostring(code), "timed out after %S+: (.*)") or "" })
   elseif not has_exited then
     -- The agent has not run, which says nothing about its resource.
     error(code, 0)
@@ -150,8 +153,7 @@ local function run(agent: Agent, action: string, interval: number?): (number, st
   end
 
   local outcome = `{agent.type} {action}: {EXIT_CODES[code] or `exit code {code}`}`
-  local reason = exit_reason(lines)
-  return code, if reason then `{outcome}: {reason}` else outcome
+  return code, with_reason(outcome, lines)
 end
 
 -- The name in `flip.item_state` of the note that this daemon has started the resource.
@@ -219,7 +221,7 @@ local function preflight(agent: Agent, lacks: string)
   end
 
   -- An agent cannot tell a broken host from one that lacks the group's disk or address.
-  if lacks == "anything" or not metadata.timeouts["validate-all"] then
+  if lacks == "anything" or agent.spec.validate == false or not metadata.timeouts["validate-all"] then
     return
   end
   local code, why = run(agent, "validate-all")
@@ -255,6 +257,8 @@ local function check_spec(spec: Settings)
 
   if spec.promotable then
     error("flip has no roles, and promotes nothing; `promotable` can only be false", 0)
+  elseif spec.validate ~= nil and type(spec.validate) ~= "boolean" then
+    error("`validate` must be true or false", 0)
   elseif spec.depth ~= nil and type(spec.depth) ~= "number" then
     error("`depth` must be a number, such as 10 or 20", 0)
   end
@@ -286,4 +290,4 @@ local function new(spec: Settings, call: { name: string, time_left: () -> number
   }
 end
 
-return { keys = { "agent", "params", "timeouts", "depth", "promotable", "id", "env" }, new = new }
+return { keys = { "agent", "params", "timeouts", "depth", "promotable", "validate", "id", "env" }, new = new }

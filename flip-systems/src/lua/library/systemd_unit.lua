@@ -30,13 +30,17 @@ local function show(unit: string): { [string]: string }
   return properties
 end
 
+local function has_job(properties: { [string]: string }): boolean
+  return (tonumber(properties.Job) or 0) > 0
+end
+
 local function state(unit: string, is_probe: boolean): (string, string?)
   local properties = show(unit)
   local active = properties.ActiveState
   local why = `{unit} is {active} ({properties.SubState}, result: {properties.Result}); see journalctl -u {unit}`
   if active == "inactive" or active == "failed" then
     -- A start may still wait in systemd's queue.
-    return if (tonumber(properties.Job) or 0) > 0 then "failed" else "stopped", why
+    return if has_job(properties) then "failed" else "stopped", why
   elseif active == "activating" or active == "deactivating" then
     return "failed", why
   elseif is_probe then
@@ -78,12 +82,15 @@ local function kill(unit: string)
 end
 
 local function stop(unit: string, time_left: number)
+  -- At a shutdown, the unit's stop is queued already, and may be ordered after that of flip, which waits for this hook.
+  local words = if has_job(show(unit)) then { "stop", "--job-mode=ignore-dependencies" } else { "stop" }
+
   -- Only a timeout raises an error.
-  if flip.reason == "lease_lost" and not pcall(systemctl, unit, { "stop" }, time_left * GRACE_SHARE) then
+  if flip.reason == "lease_lost" and not pcall(systemctl, unit, words, time_left * GRACE_SHARE) then
     kill(unit)
   end
 
-  local ok, why = systemctl(unit, { "stop" })
+  local ok, why = systemctl(unit, words)
   if not ok and state(unit, true) ~= "stopped" then
     error(why, 0)
   end

@@ -275,7 +275,8 @@ impl SimWorld {
             NodeOutput::Store(StateWrite::VoterState(_)) => {
                 self.feed_second(number, NodeInput::VoterStateStored { succeeded: true });
             }
-            NodeOutput::Store(StateWrite::Catalog { id, .. }) => {
+            NodeOutput::Store(StateWrite::Catalog { id, bytes, whole }) => {
+                self.note_records_of_second(server, &bytes, whole);
                 self.feed_second(number, NodeInput::CatalogStored { id, result: Ok(()) });
             }
             // It never starts again. Its streams and its witness do not matter, and it holds

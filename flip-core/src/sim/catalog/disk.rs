@@ -123,6 +123,20 @@ impl SimWorld {
         self.queue.push(self.now + after, WorldEvent::Stored { host: index, run_id, id });
     }
 
+    /// Notes the records that a second daemon writes under the id of `server`, such as its address.
+    /// They reach the servers that take it for the first one (X8).
+    pub(in crate::sim) fn note_records_of_second(&mut self, server: usize, bytes: &[u8], whole: bool) {
+        let writer = self.hosts[server].config.my().short.0;
+        let (Some(catalogs), Some(written)) = (&mut self.catalogs, parsed(bytes, whole)) else { return };
+
+        for (key, record) in written.records().filter(|(_, record)| record.stamp.writer == writer) {
+            let made = catalogs.made.entry(key.clone()).or_default();
+            if !made.contains(record) {
+                made.push(record.clone());
+            }
+        }
+    }
+
     /// Ends a write.
     pub(in crate::sim) fn stored(&mut self, index: usize, run_id: u64, id: u64) {
         let host = &self.hosts[index];

@@ -140,6 +140,7 @@ impl Items {
 #[cfg(test)]
 mod tests {
     use crate::interface::NodeInput;
+    use crate::placement::plan::WhatIf;
     use crate::report::status::HealthLevel;
     use crate::testing::cluster::{ITEM, MS, TestCluster};
 
@@ -195,6 +196,20 @@ mod tests {
                 assert_eq!(cluster.holders(), [0]);
             }
             assert_eq!(level(&cluster), HealthLevel::Ok);
+        }
+    }
+
+    #[test]
+    fn a_drain_is_refused_beforehand_if_no_standby_passes() {
+        for mut cluster in clusters() {
+            let objections = |cluster: &TestCluster| {
+                cluster.nodes[0].plan(&[WhatIf::Stop("a".into())], cluster.now).unwrap().against.len()
+            };
+
+            report(&mut cluster, 1, Err("the agent is missing"));
+            assert_eq!(objections(&cluster), 0);
+            report(&mut cluster, 2, Err("the agent is missing"));
+            assert_eq!(objections(&cluster), 1);
         }
     }
 

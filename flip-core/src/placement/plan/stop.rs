@@ -5,6 +5,7 @@
 //! if no other server may hold it, or if the remaining voters are no quorum and the item needs one.
 
 use super::{ClusterSnapshot, ClusterState, holders_without_quorum, place_all, quorum_after};
+use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::config::Model;
 use crate::placement::Holders;
@@ -67,7 +68,15 @@ pub(crate) fn impact_of_stop(config: &Model, cluster: &ClusterState, server: usi
 
         let is_lost = if has_quorum {
             let loses_all_holders = before_stop.iter().all(|holder| stopped_servers.contains(holder));
-            !holders.is_empty() && loses_all_holders && after_stop.is_empty()
+            let has_no_server = !holders.is_empty() && loses_all_holders && after_stop.is_empty();
+
+            // A last resort, such as a server whose `preflight` fails, is worth a try after a failure.
+            // It is no reason to stop an item that works.
+            let works_only_here =
+                holders.iter().eq([&server]) && present.fitness(server, item) == Fitness::Fit;
+            let is_last_resort = |other: &usize| present.fitness(*other, item) == Fitness::Unproven;
+            has_no_server
+                || (works_only_here && !after_stop.is_empty() && after_stop.iter().all(is_last_resort))
         } else {
             // The item's `isolated` policy decides whether it stays, moves or is released.
             holders_without_quorum(item, before_stop, after_stop, &after.present).is_empty()

@@ -171,7 +171,7 @@ fn wait_for_move(client: &ApiClient, system: &str, item: &str, to: &str) -> Resu
             }
             Some(current) if is_slow && reported.as_ref() != Some(current) => {
                 let text = match current {
-                    MoveProgress::InProgress { held_by } if held_by.is_empty() => {
+                    MoveProgress::InProgress { held_by } if held_by.iter().all(|holder| holder == to) => {
                         format!("is moving to {to}")
                     }
                     MoveProgress::InProgress { held_by } => {

@@ -10,7 +10,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::ItemStore;
-use super::{Config, ReleaseMechanism, Timing};
+use super::{Config, Timing};
 use crate::base::time::{format_duration, millis};
 
 /// The gains and costs of a cluster's timings. `sim::DetectionBench` measures the same values.
@@ -20,7 +20,7 @@ pub struct TimingTradeoff {
     pub forgives: Duration,
     /// Median time for which no server holds a dead server's items.
     pub outage: Duration,
-    /// The median outage for addresses that are held under a lease (`"isolated": "drop"`), if there
+    /// The median outage for items that are held under a lease (`"isolated": "drop"`), if there
     /// are any. It may be longer than `outage`, because the dead server's lease has to expire
     /// first.
     pub leased: Option<Duration>,
@@ -64,15 +64,12 @@ impl<L: ItemStore> Config<L> {
     pub fn timing_tradeoff(&self) -> TimingTradeoff {
         let servers = self.named_servers();
         let outage = self.timing.detection(servers);
-        let has_kernel_leases = self
-            .systems
-            .iter()
-            .any(|system| system.release == ReleaseMechanism::Kernel && system.has_leases());
+        let has_leases = self.systems.iter().any(|system| system.has_leases());
 
         TimingTradeoff {
             forgives: self.timing.ping_timeout,
             outage,
-            leased: has_kernel_leases.then(|| outage.max(self.lease)),
+            leased: has_leases.then(|| outage.max(self.lease)),
             datagrams: self.timing.datagrams(servers),
         }
     }
@@ -111,7 +108,6 @@ mod tests {
                         580 ms; each \
                         server sends about 8 datagrams per second";
         assert_eq!(config.timing_tradeoff().to_string(), expected);
-        config.systems[0].release = ReleaseMechanism::Kernel;
         config.systems[0].items = testing::items(1);
         config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
         config.lease = Duration::from_millis(1500);

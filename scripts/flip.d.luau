@@ -128,6 +128,8 @@ declare flip: {
 		add: (address: string, interface: string) -> (),
 		--- Returns whether flip has added the address.
 		has: (address: string, interface: string) -> boolean,
+		--- Returns why the address could not be reached here, such as `eth0 has no carrier`.
+		link_problem: (address: string, interface: string) -> string?,
 		--- Removes an IP address from an interface.
 		del: (address: string, interface: string) -> (),
 		--- Tells the other hosts of the network that the address is here, as by gratuitous ARP.

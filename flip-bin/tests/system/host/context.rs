@@ -139,6 +139,25 @@ fn a_unit_starts_after_its_address_and_is_killed_before_its_lease_ends() {
 
 #[test]
 #[ignore = "interop"]
+fn a_service_fails_while_the_link_of_its_address_has_no_carrier() {
+    let lab = Lab::new(1).unwrap();
+    let item = json!({ "name": "app", "ip": "192.0.2.50/24@front" });
+    let system = json!({ "alive": "systemd", "down": "systemd", "isolated": "drop", "observe_interval": "1s", "data": [item] });
+    let machine = machine_with(&lab, &system);
+    machine.write("/etc/systemd/system/app.service", b"[Service]\nExecStart=sleep 900\n").unwrap();
+    machine.type_in("ip link add front up type veth peer name port && ip link set port up").unwrap();
+    machine.type_in("systemctl start flip").unwrap();
+    wait(&machine, "systemctl is-active app && flip status");
+
+    machine.type_in("ip link set port down").unwrap();
+    wait(&machine, "flip status | grep 'front has no carrier'");
+
+    machine.type_in("ip link set port up").unwrap();
+    wait(&machine, "systemctl is-active app && grep -wF 192.0.2.50 /proc/net/fib_trie");
+}
+
+#[test]
+#[ignore = "interop"]
 fn a_change_restarts_a_unit_and_a_shutdown_does_not_wait_in_a_circle() {
     let lab = Lab::new(1).unwrap();
     let system = json!({ "alive": "systemd", "down": "systemd", "isolated": "drop", "data": ["app"] });

@@ -72,6 +72,17 @@ impl ScriptAddresses {
         Ok(self.manager.observe(&[self.find_or_insert(net, interface)?])? == [true])
     }
 
+    /// Returns why clients could not reach the address on this host; none if they could.
+    pub(crate) fn link_problem(&self, net: IpNet, interface: &str) -> Result<Option<String>, String> {
+        let item = self.find_or_insert(net, interface)?;
+        let state = self.manager.lock();
+        Ok(state.watched_links.problem(
+            &state.addresses[item].wanted(),
+            &state.links,
+            &state.kernel_addresses,
+        ))
+    }
+
     /// Announces the address again; it must be there. Needs a runtime.
     pub(crate) fn announce(&self, net: IpNet, interface: &str) -> Result<(), String> {
         let item = self.find_or_insert(net, interface)?;

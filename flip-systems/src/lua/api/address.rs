@@ -17,6 +17,7 @@ pub(super) fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) 
         "ip.add" => wrap(lua, context, "ip.add", ScriptAddresses::add),
         "ip.del" => wrap(lua, context, "ip.del", ScriptAddresses::remove),
         "ip.has" => wrap(lua, context, "ip.has", ScriptAddresses::has),
+        "ip.link_problem" => wrap(lua, context, "ip.link_problem", ScriptAddresses::link_problem),
         "ip.announce" => wrap(lua, context, "ip.announce", ScriptAddresses::announce),
         _ => Ok(None),
     }

@@ -34,12 +34,32 @@ local function new_address(spec: Settings, _: any, config: Settings): Resource
     error("`ip` must be an address such as 10.0.0.50, 10.0.0.50/24 or 10.0.0.50/24@eth0", 0)
   end
 
+  local function check_link()
+    local problem = flip.ip.link_problem(address, interface)
+    if problem then
+      error(problem, 0)
+    end
+  end
+
   return {
     is_address = true,
     state = function(_: boolean): (State, string?)
-      return if flip.ip.has(address, interface) then "running" else "stopped", `{address} is missing`
+      if not flip.ip.has(address, interface) then
+        return "stopped", `{address} is missing`
+      end
+      local problem = flip.ip.link_problem(address, interface)
+      return if problem then "failed" else "running", problem
     end,
-    start = function() flip.ip.add(address, interface) end,
+    preflight = function(lacks: Lack)
+      -- An earlier resource, such as a VPN, may create the link.
+      if lacks ~= "anything" then
+        check_link()
+      end
+    end,
+    start = function()
+      check_link()
+      flip.ip.add(address, interface)
+    end,
     stop = function() flip.ip.del(address, interface) end,
     announce = function() flip.ip.announce(address, interface) end,
   }

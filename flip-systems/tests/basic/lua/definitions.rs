@@ -195,6 +195,11 @@ const API: &[(&str, &str, &str)] = &[
         "(address: string, interface: string) -> boolean",
         "Returns whether flip has added the address.",
     ),
+    (
+        "ip.link_problem",
+        "(address: string, interface: string) -> string?",
+        "Returns why the address could not be reached here, such as `eth0 has no carrier`.",
+    ),
     ("ip.del", "(address: string, interface: string) -> ()", "Removes an IP address from an interface."),
     (
         "ip.announce",

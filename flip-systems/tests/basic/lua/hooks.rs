@@ -182,7 +182,7 @@ fn errors_name_file_and_line() {
         (
             "option",
             "flip.exec('/bin/true', {}, { timout = 5 })",
-            "scripts/option.lua:1: exec: unknown option \"timout\"; available: timeout, stdin, env",
+            "scripts/option.lua:1: exec: unknown option \"timout\"; available: timeout, stdin, env, tail",
         ),
         (
             "missing",

@@ -45,7 +45,7 @@ impl ItemRecord {
     }
 }
 
-/// What all records of one daemon share.
+/// The scripts and settings that all records of one daemon share.
 #[derive(Serialize, Deserialize)]
 pub struct DaemonRecord {
     boot: String,

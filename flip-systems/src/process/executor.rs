@@ -96,7 +96,9 @@ pub(super) async fn run(
     if let Some(group) = group {
         let _ = kill_process_group(group, Signal::KILL);
     }
-    Err(RunError::Aborted("flip-host ended while it ran the program".to_owned()))
+    Err(RunError::Aborted(
+        "flip-host ended while it ran the program; see journalctl -u 'flip-host@*'".to_owned(),
+    ))
 }
 
 /// Runs the programs of all clients until `stop` completes, and then waits for those that run.

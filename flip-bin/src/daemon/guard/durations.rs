@@ -50,7 +50,7 @@ impl SlowDowns {
         let name = &config.systems[at.system].items[at.item].name;
         let remedy = match lease_for_down(took) {
             lease if lease <= MAX_LEASE_TTL => format!("set `lease` to {lease:?} or more"),
-            _ => "no lease is long enough".to_owned(),
+            _ => "no lease fits, so make it stop faster".to_owned(),
         };
         Some(format!("`down` of {name} took {took:.1?}, but the lease leaves it {budget:?}; {remedy}"))
     }

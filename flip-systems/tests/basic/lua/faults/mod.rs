@@ -146,7 +146,7 @@ impl Takeover {
             let call = ScriptCall {
                 config: Arc::new(config.clone()),
                 reason: hook.to_owned(),
-                // What `hetzner_failover` asks for. It begins no switch with less than a minute left.
+                // `hetzner_failover` begins no switch with less than a minute left.
                 timeout: Duration::from_secs(240),
                 ..ScriptCall::new(&engine.script("driver").unwrap(), ScriptHook::Alive, "s", "shop.test")
             };

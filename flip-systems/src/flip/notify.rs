@@ -182,7 +182,7 @@ impl Notifier {
             item: item.name.clone(),
             environment,
             launcher: Launcher::of(system),
-            timeout: system.hooks.timeout.unwrap_or(config.timing.hook_timeout),
+            timeout: system.hook_timeout(&config.timing),
         };
 
         // The first notification of an item starts the task that runs its program.

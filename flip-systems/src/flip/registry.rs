@@ -150,7 +150,7 @@ impl Registry {
         key: &'static str,
     ) -> Result<Arc<dyn System>, OpenError> {
         let SystemAssignment { system, config, .. } = *assigned;
-        let timeout = system.hooks.timeout.unwrap_or(config.timing.hook_timeout);
+        let timeout = system.hook_timeout(&config.timing);
         let opened = match &self.lua {
             Some(engine) => LuaSystem::new(Arc::clone(engine), system, timeout),
             // Without an engine, only a system with `via` gets here.

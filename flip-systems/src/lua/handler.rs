@@ -215,7 +215,7 @@ impl System for LuaSystem {
         let mut settings = lock(&self.caller.settings);
         let has_new_settings = *settings.config != assigned.system.config;
         settings.config = Arc::new(assigned.system.config.clone());
-        settings.timeout = assigned.system.hooks.timeout.unwrap_or(assigned.config.timing.hook_timeout);
+        settings.timeout = assigned.system.hook_timeout(&assigned.config.timing);
         settings.query_entry = EntryPoint::for_queries_of(assigned.system);
 
         for (at, item) in items.iter().copied() {

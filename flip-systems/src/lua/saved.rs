@@ -137,7 +137,7 @@ impl SavedItem {
             hooks: SavedHooks::of(system, engine)?,
             system: system.name.clone(),
             name: item.name.clone(),
-            timeout: system.hooks.timeout.unwrap_or(config.timing.hook_timeout),
+            timeout: system.hook_timeout(&config.timing),
             context: system.hooks.context,
             token,
             config: system.config.clone(),

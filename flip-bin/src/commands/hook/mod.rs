@@ -150,14 +150,10 @@ fn write_recording(
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
-fn hook_timeout(config: &Config, system: &System) -> Duration {
-    system.hooks.timeout.unwrap_or(config.timing.hook_timeout)
-}
-
 /// Runs a hook for one item: by the item's script if that has the function, and otherwise natively.
 fn run_hook(args: &HookRunArgs, config: &Arc<Config>, target: ItemRef, engine: Arc<Engine>) -> Outcome {
     let system = &config.systems[target.system];
-    let timeout = hook_timeout(config, system);
+    let timeout = system.hook_timeout(&config.timing);
     // The reason is one that the daemon could pass to this hook.
     let (hook, reason) = match args.hook {
         HookArg::Alive => (ScriptHook::Alive, Reason::Home),
@@ -223,7 +219,7 @@ fn run_preflight(config: &Config, system: &System, item: Option<usize>, engine: 
     let start = Instant::now();
     let run = match item {
         Some(item) => {
-            let scripted = LuaSystem::new(engine, system, hook_timeout(config, system)).ok();
+            let scripted = LuaSystem::new(engine, system, system.hook_timeout(&config.timing)).ok();
             run_interruptibly(async { scripted?.run_preflight(item).await })?
         }
         None => run_interruptibly(async {

@@ -41,7 +41,7 @@ impl Items {
             return;
         }
 
-        let deadline = base.cx.now + system.hooks.timeout.unwrap_or(base.cx.config.timing.hook_timeout);
+        let deadline = base.cx.now + system.hook_timeout(&base.cx.config.timing);
         base.cx.timers.set_earlier(NodeTimer::LinkRecovery, deadline);
         let earlier = self.links.notify_runs.insert(at, NotifyRun { since: base.cx.now, deadline });
         if earlier.is_none() {

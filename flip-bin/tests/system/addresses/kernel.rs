@@ -4,6 +4,7 @@
 //! talk over the other card, as in a rack with a management network.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -194,20 +195,22 @@ fn flushed_addresses_are_back_and_whoever_flushes_again_and_again_is_named() {
 #[test]
 #[ignore = "system"]
 fn an_address_stays_when_the_first_one_of_its_network_goes() {
-    let item = format!("{}/24", vip(0));
+    // Not in the servers' own network: `d0` reaches none of them, so flip would soon find it cut off.
+    let address = IpAddr::from([10, 78, 0, 200]);
+    let item = format!("{address}/24");
     let h0 = Who::Host(0);
-    let first = "10.77.0.77/24";
+    let first = "10.78.0.77/24";
     let cluster = cluster_of(1, Some(&item), |lab| drop(ip(lab, h0, &format!("addr add {first} dev d0"))));
-    wait_held(cluster.lab(), vip(0), TIMEOUT, only(0)).unwrap();
+    wait_held(cluster.lab(), address, TIMEOUT, only(0)).unwrap();
     let no_promotion = || std::fs::write("/proc/sys/net/ipv4/conf/d0/promote_secondaries", "0");
     cluster.lab().enter(h0, no_promotion).unwrap().unwrap();
     let holders = Holders::start(cluster.lab()).unwrap();
     let deleted = Instant::now();
     ip(cluster.lab(), h0, &format!("addr del {first} dev d0"));
-    wait_held(cluster.lab(), vip(0), TIMEOUT, only(0)).unwrap();
+    wait_held(cluster.lab(), address, TIMEOUT, only(0)).unwrap();
     let held = holders.stop().unwrap();
     let to = held.observed().to;
-    assert_eq!(held.without(&[0]).taken_in(vip(0), deleted, to), 0);
+    assert_eq!(held.without(&[0]).taken_in(address, deleted, to), 0);
     assert!(!cluster.log(0).contains("has disappeared from this host"), "{}", cluster.log(0));
 }
 

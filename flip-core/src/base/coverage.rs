@@ -3,11 +3,15 @@
 //! reached is not tested, however many seeds run.
 //!
 //! `reached!("…")` costs nothing without the feature `harness`. A name that is not listed in
-//! `sim/coverage.rs` does not compile.
+//! `sim/coverage.rs` does not compile with that feature, nor in the unit tests, which are built far
+//! more often.
 
 /// Records that this situation was reached.
 macro_rules! reached {
     ($name:literal) => {{
+        #[cfg(test)]
+        const _: usize = $crate::sim::coverage::position($name);
+
         #[cfg(feature = "harness")]
         {
             const SITUATION: usize = $crate::sim::coverage::position($name);

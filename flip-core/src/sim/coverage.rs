@@ -1,8 +1,10 @@
 //! The situations that `reached!` records, and which of them this thread has reached.
 
+#[cfg(feature = "harness")]
 use std::cell::Cell;
 
-/// The names of all situations.
+/// The names of all situations. Each has a bit in a `u128`, so a new one may have to replace one that
+/// another implies.
 pub const NAMES: &[&str] = &[
     "abstained: no contact",
     "abstained: stalled",
@@ -45,9 +47,7 @@ pub const NAMES: &[&str] = &[
     "gossip: a member's item list was requested again",
     "generation: incremented after the node was declared down",
     "hook: the concurrency limit was reached",
-    "hook: failed",
     "hook: failed three times",
-    "keys: changed",
     "keys: a full key rotation completed",
     "second daemon: refused",
     "wire: the next protocol version was used",
@@ -115,6 +115,8 @@ pub const NAMES: &[&str] = &[
     "world: cluster of more than nine servers",
     "world: a generation could not be stored",
     "world: the generation file was lost",
+    "world: the guard killed a daemon that hung",
+    "world: the guard took an item down",
     "world: all servers are down",
     "world: the process was paused during a system call",
     "world: the cluster was partitioned into equal halves",
@@ -134,6 +136,7 @@ pub const NAMES: &[&str] = &[
     "address: a server changed its address",
 ];
 
+#[cfg(feature = "harness")]
 thread_local! {
     static REACHED: Cell<u128> = const { Cell::new(0) };
 }
@@ -170,11 +173,13 @@ const fn equal(a: &[u8], b: &[u8]) -> bool {
 }
 
 /// Remembers that a situation was reached.
+#[cfg(feature = "harness")]
 pub fn hit(situation: usize) {
     REACHED.set(REACHED.get() | 1 << situation);
 }
 
 /// Returns the situations that this thread reached since the last call, one bit per name.
+#[cfg(feature = "harness")]
 #[must_use]
 pub fn take() -> u128 {
     REACHED.take()

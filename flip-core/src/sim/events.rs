@@ -45,7 +45,6 @@ impl SimWorld {
             Event::Outcast | Event::Outside => {}
             Event::Item { to, reason, .. } => cover_item(*to, *reason),
             Event::HookFailed { failures, .. } => {
-                reached!("hook: failed");
                 if *failures >= 3 {
                     reached!("hook: failed three times");
                 }
@@ -79,7 +78,8 @@ impl SimWorld {
             Event::Drained { drained: false, .. } => reached!("undrained"),
             Event::Unclean { unclean: true, .. } => reached!("item: marked unclean"),
             Event::Unclean { unclean: false, .. } => reached!("item: confirmed released"),
-            Event::KeysChanged { .. } => reached!("keys: changed"),
+            // The rotation has a situation of its own.
+            Event::KeysChanged { .. } => {}
             Event::CheckFailed { .. } | Event::Health { .. } | Event::Inactive { .. } => {}
             Event::Refused { why, .. } => cover_refusal(*why),
         }

@@ -7,6 +7,8 @@ use mlua::{Table, Value};
 
 use super::ApiResult;
 
+type StringPairs = Vec<(String, Vec<u8>)>;
+
 const MAX_STRING_PAIRS: usize = 256;
 const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
@@ -66,8 +68,26 @@ pub(super) fn optional_field<T>(
     }
 }
 
-/// Returns the pairs of a table of strings, in ascending order.
-pub(super) fn string_pairs(function: &str, value: &Value) -> ApiResult<Vec<(String, Vec<u8>)>> {
+/// Returns the pairs of a table of strings, sorted by key.
+pub(super) fn string_pairs(function: &str, value: &Value) -> ApiResult<StringPairs> {
+    collect_pairs(function, value, |single| vec![Ok(single)])
+}
+
+/// Like [`string_pairs`], but a key with a list of values is repeated for each of them.
+pub(super) fn repeated_string_pairs(function: &str, value: &Value) -> ApiResult<StringPairs> {
+    collect_pairs(function, value, |given| match given {
+        Value::Table(list) if list.raw_len() > 0 => {
+            list.sequence_values().take(MAX_STRING_PAIRS + 1).collect()
+        }
+        single => vec![Ok(single)],
+    })
+}
+
+fn collect_pairs(
+    function: &str,
+    value: &Value,
+    values_of: fn(Value) -> Vec<mlua::Result<Value>>,
+) -> ApiResult<StringPairs> {
     let table = match value {
         Value::Nil => return Ok(Vec::new()),
         Value::Table(table) => table,
@@ -76,14 +96,18 @@ pub(super) fn string_pairs(function: &str, value: &Value) -> ApiResult<Vec<(Stri
 
     let mut pairs = Vec::new();
     for pair in table.pairs::<Value, Value>() {
-        let (key, value) = pair.map_err(|error| error.to_string())?;
-        pairs.push((text(function, &key)?, bytes(function, &value)?));
-        if pairs.len() > MAX_STRING_PAIRS {
-            return Err(format!("{function}: more than {MAX_STRING_PAIRS} entries"));
+        let (key, given) = pair.map_err(|error| error.to_string())?;
+        for value in values_of(given) {
+            let value = value.map_err(|error| error.to_string())?;
+            pairs.push((text(function, &key)?, bytes(function, &value)?));
+            if pairs.len() > MAX_STRING_PAIRS {
+                return Err(format!("{function}: more than {MAX_STRING_PAIRS} entries"));
+            }
         }
     }
 
-    pairs.sort();
+    // The sort is stable, so the values of one key keep their order.
+    pairs.sort_by(|a, b| a.0.cmp(&b.0));
     Ok(pairs)
 }
 

@@ -13,7 +13,9 @@ use std::sync::Arc;
 use mlua::{BString, IntoLua, IntoLuaMulti, Lua, MultiValue, Table, Value};
 use tokio::task::JoinSet;
 
-use super::arguments::{bytes, field, optional_field, reject_unknown_keys, text, timeout};
+use super::arguments::{
+    bytes, field, optional_field, reject_unknown_keys, repeated_string_pairs, text, timeout,
+};
 use super::{ApiContext, ApiResult};
 use crate::lua::limits::{MAX_CONCURRENT_REQUESTS, MAX_TEXT_BYTES};
 use crate::net::http::{self, HttpError, HttpRequest, HttpResponse};
@@ -33,8 +35,6 @@ const OPTIONS: [&str; 13] = [
     "proxy",
     "unix_socket",
 ];
-
-const MAX_REQUEST_HEADERS: usize = 256;
 
 /// The response; or nil, the message and the kind of the error.
 pub(super) struct HttpOutcome(Result<HttpResponse, HttpError>);
@@ -122,7 +122,7 @@ fn parse_request(context: &ApiContext, options: &Value) -> ApiResult<HttpRequest
     Ok(HttpRequest {
         method: optional_field("http", options, "method", text)?.unwrap_or_else(|| "GET".to_owned()),
         url: text("http: url", &field(options, "url")?)?,
-        headers: optional_field("http", options, "headers", parse_headers)?.unwrap_or_default(),
+        headers: optional_field("http", options, "headers", repeated_string_pairs)?.unwrap_or_default(),
         body: optional_field("http", options, "body", bytes)?.unwrap_or_default(),
         timeout: timeout("http", Some(options))?,
         ca_file: file_option(context, options, "ca_file")?,
@@ -134,36 +134,6 @@ fn parse_request(context: &ApiContext, options: &Value) -> ApiResult<HttpRequest
         unix_socket,
         max_response_len: MAX_TEXT_BYTES,
     })
-}
-
-/// Returns the headers, sorted by name. One with a list of values is repeated for each of them.
-fn parse_headers(function: &str, value: &Value) -> ApiResult<Vec<(String, Vec<u8>)>> {
-    let Value::Table(table) = value else {
-        return Err(format!("{function}: expected a table, found {}", value.type_name()));
-    };
-
-    let mut headers = Vec::new();
-    for pair in table.pairs::<Value, Value>() {
-        let (name, given) = pair.map_err(|error| error.to_string())?;
-        let values: Vec<mlua::Result<Value>> = match given {
-            Value::Table(list) if list.raw_len() > 0 => {
-                list.sequence_values().take(MAX_REQUEST_HEADERS + 1).collect()
-            }
-            single => vec![Ok(single)],
-        };
-        if headers.len() + values.len() > MAX_REQUEST_HEADERS {
-            return Err(format!("{function}: more than {MAX_REQUEST_HEADERS} entries"));
-        }
-
-        for value in values {
-            let value = value.map_err(|error| error.to_string())?;
-            headers.push((text(function, &name)?, bytes(function, &value)?));
-        }
-    }
-
-    // The sort is stable, so the values of one name keep their order.
-    headers.sort_by(|a, b| a.0.cmp(&b.0));
-    Ok(headers)
 }
 
 /// Returns the path of the file that an option names, unless it is nil.

@@ -37,6 +37,8 @@ declare flip: {
 	reason: string,
 	--- How long the hook may take, in milliseconds.
 	timeout: number,
+	--- Returns the milliseconds until flip stops this call.
+	time_left: () -> number,
 	--- The item's [fencing token](run.md#fencing-tokens), a number that grows each time another server gets the item. Send it with a write, so that the receiver can refuse a former holder. It is nil unless the item has `"isolated": "drop"`, which lets a server hold it only while a majority agrees.
 	token: string?,
 	--- Ends this call of the hook, and asks flip to call the hook again from its beginning after `ms`. Use it while a service is busy, with a `reason` that says so. If the hook still asks for more time when the system's `timeout` (10 s) has passed since its first call, it has failed. `alive` is not called again if the item has left this server meanwhile.

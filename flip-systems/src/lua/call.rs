@@ -90,7 +90,13 @@ impl FromLuaMulti for RunResults {
 }
 
 /// Creates a Lua state, runs the call in it, and reports the result with the resources used.
-pub(super) async fn execute(shared: &Arc<EngineContext>, call: &ScriptCall, entry: &EntryPoint) -> Attempt {
+/// `spent` is the part of the call's timeout that earlier attempts have used.
+pub(super) async fn execute(
+    shared: &Arc<EngineContext>,
+    call: &ScriptCall,
+    entry: &EntryPoint,
+    spent: Duration,
+) -> Attempt {
     let start = Instant::now();
     let meter = Arc::new(Meter::new(shared.limits.steps).measuring_cpu(shared.measure_cpu));
     // An item with several addresses gets one call for each, with that address under `ip`.
@@ -107,6 +113,8 @@ pub(super) async fn execute(shared: &Arc<EngineContext>, call: &ScriptCall, entr
     let mut memory = 0;
     let result = match shared.sandbox(call.script.libraries, &context) {
         Ok(sandbox) => {
+            meter.start(call.timeout);
+            meter.deduct(spent);
             let result = tokio::select! {
                 result = run_in_sandbox(&context, &sandbox, call, entry, &mut pool_listing) => result,
                 // `flip.later` never returns to the script. It sends this request, which ends the
@@ -149,7 +157,6 @@ async fn run_in_sandbox(
     }
 
     let ApiContext { shared, meter, file, .. } = context;
-    meter.start(call.timeout);
     let arguments = run_arguments(shared, sandbox, call, entry)
         .map_err(|error| describe_with_hint(&error, context, &call.script))?;
 

@@ -302,7 +302,7 @@ impl Engine {
         entry: EntryPoint,
     ) -> impl Future<Output = Attempt> + Send + use<> {
         let shared = Arc::clone(&self.shared);
-        self.spawn_call(async move { shared.execute(&call, &entry).await })
+        self.spawn_call(async move { shared.execute(&call, &entry, Duration::ZERO).await })
     }
 
     /// Starts a call at once, on the engine's threads. Dropping the returned future cancels it.

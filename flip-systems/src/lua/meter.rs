@@ -115,6 +115,12 @@ impl Meter {
         *lock(&self.stop_location) = None;
     }
 
+    /// Brings the deadline forward by the time that earlier attempts of the same hook have used.
+    pub(super) fn deduct(&self, spent: Duration) {
+        let deadline = self.deadline.load(Relaxed);
+        self.deadline.store(deadline.saturating_sub(nanos(spent)), Relaxed);
+    }
+
     /// Ends the call: code that runs in the state after this belongs to flip, and is not counted.
     pub(super) fn finish(&self) {
         self.state.store(FINISHED, Relaxed);
@@ -141,6 +147,10 @@ impl Meter {
     /// Returns the time limit of the call.
     pub(super) fn timeout(&self) -> Duration {
         Duration::from_nanos(self.timeout.load(Relaxed))
+    }
+
+    pub(super) fn time_left(&self) -> Duration {
+        self.deadline().saturating_duration_since(Instant::now())
     }
 
     /// Returns whether the deadline has passed. Long-running functions of flip poll this.

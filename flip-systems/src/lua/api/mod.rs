@@ -127,13 +127,14 @@ pub(super) fn create_native_loader(lua: &Lua, context: Arc<ApiContext>) -> mlua:
 }
 
 /// The names in the table `flip` that scripts may use. `lint.rs` finds typos with this list.
-pub(super) const NAMES: [&str; 34] = [
+pub(super) const NAMES: [&str; 35] = [
     "item",
     "system",
     "node",
     "action",
     "reason",
     "timeout",
+    "time_left",
     "token",
     "later",
     "lock",
@@ -257,6 +258,11 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLo
         "cache_store" => cache::create_store(lua, context),
         "lock_acquire" => async_function(lua, context, locks::acquire),
         "lock_release" => locks::create_release(lua, context),
+        "time_left" => {
+            synchronous(lua.create_function(move |lua, ()| {
+                to_lua_result(lua, Ok(meter.time_left().as_millis() as u64))
+            })?)
+        }
         "sleep" => async_function(lua, context, sleep),
         "later" => async_function(lua, context, later),
         "write" if context.shared.replay().is_some() => create_replay_stub(lua, name, context),

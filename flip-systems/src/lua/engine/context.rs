@@ -93,13 +93,19 @@ impl EngineContext {
         Launcher::new(system, if is_on_host { HookContext::Host } else { HookContext::Daemon })
     }
 
-    /// Runs a call once, as soon as it gets a permit.
-    pub(super) async fn execute(self: &Arc<Self>, call: &ScriptCall, entry: &EntryPoint) -> Attempt {
+    /// Runs a call once, as soon as it gets a permit. `spent` is the part of its timeout that earlier
+    /// attempts have used.
+    pub(super) async fn execute(
+        self: &Arc<Self>,
+        call: &ScriptCall,
+        entry: &EntryPoint,
+        spent: Duration,
+    ) -> Attempt {
         let permits =
             if call.hook == ScriptHook::Observe { &self.observe_permits } else { &self.call_permits };
         // The semaphores are never closed.
         let _permit = permits.acquire().await;
-        call::execute(self, call, entry).await
+        call::execute(self, call, entry, spent).await
     }
 
     /// Runs a call, and repeats it after a pause for as long as the script ends with `flip.later`.
@@ -109,15 +115,14 @@ impl EngineContext {
         call: &ScriptCall,
         entry: &EntryPoint,
     ) -> Attempt {
-        let mut call = call.clone();
+        let mut spent = Duration::ZERO;
         loop {
-            let attempt = self.execute(&call, entry).await;
+            let attempt = self.execute(call, entry, spent).await;
             let Some(delay) = attempt.retry_after else { return attempt };
             let Ok(ScriptOutcome::No(why)) = &attempt.report.result else { return attempt };
 
-            let spent = attempt.report.wall + delay;
-            call.timeout = Duration::from_millis(call.timeout.saturating_sub(spent).as_millis() as u64);
-            if call.timeout.is_zero() || self.has_diverged_from_recording() {
+            spent += attempt.report.wall + delay;
+            if spent >= call.timeout || self.has_diverged_from_recording() {
                 return attempt;
             }
 

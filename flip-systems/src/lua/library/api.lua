@@ -16,15 +16,6 @@ local TRANSIENT_ERRORS: { [string]: boolean } = { connection = true, timeout = t
 
 local api = {}
 
--- Each call of a hook loads this module anew.
-local loaded_at = os.clock()
-
--- Returns the milliseconds that this hook may still wait. A tenth is kept for ending in order.
-local function time_left(): number
-  local limit = (flip.timeout or 0) * 0.9
-  return math.floor(limit - (os.clock() - loaded_at) * 1000)
-end
-
 -- Returns the host and the port of a URL, without a login.
 local function host_of(url: string): string
   local authority = string.match(url, "^%a+://([^/]*)") or ""
@@ -113,7 +104,11 @@ local function send(request: Request): (Response?, string?, HttpErrorKind?)
   local slow_key = `api: {host_of(request.url)} is slow`
   if not request.timeout then
     request = table.clone(request)
-    request.timeout = if flip.state.get(slow_key) then math.max(time_left(), FIRST_TIMEOUT) else FIRST_TIMEOUT
+    request.timeout = FIRST_TIMEOUT
+    if flip.state.get(slow_key) then
+      -- A tenth is kept for ending in order.
+      request.timeout = math.max(math.floor(flip.time_left() * 0.9), FIRST_TIMEOUT)
+    end
   end
 
   local sent_at = os.clock()

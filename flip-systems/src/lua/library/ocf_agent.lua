@@ -1,7 +1,7 @@
 -- A resource agent as a resource of `resource_group`, by version 1.1 of the OCF Resource Agent API. The variables
 -- `CRM_meta_*` are not part of that, but Pacemaker sets them and most agents read them.
 
-type Agent = { spec: Settings, root: string, provider: string, type: string, instance: string, time_left: () -> number }
+type Agent = { spec: Settings, root: string, provider: string, type: string, instance: string }
 -- The timeout of each action in milliseconds, and for each parameter whether it has to be given.
 type Metadata = { timeouts: { [string]: number }, is_required: { [string]: boolean } }
 
@@ -129,7 +129,7 @@ local function run(agent: Agent, action: string, interval: number?): (number, st
   end
 
   local configured = parse_duration((agent.spec.timeouts or {})[action] or "")
-  local timeout = math.min(configured or metadata.timeouts[action] or DEFAULT_TIMEOUT, agent.time_left())
+  local timeout = math.min(configured or metadata.timeouts[action] or DEFAULT_TIMEOUT, flip.time_left())
   local env = environment(agent, action, timeout, interval or 0)
   local options: ExecOptions = { env = env, timeout = timeout, tail = true }
 
@@ -264,7 +264,7 @@ local function check_spec(spec: Settings)
   end
 end
 
-local function new(spec: Settings, call: { name: string, time_left: () -> number }): any
+local function new(spec: Settings, default_id: string): any
   check_spec(spec)
   local name = string.gsub(tostring(spec.agent), "^ocf::?", "")
   local qualified = if string.find(name, ":") then name else `heartbeat:{name}`
@@ -278,8 +278,7 @@ local function new(spec: Settings, call: { name: string, time_left: () -> number
     root = (spec.env or {}).OCF_ROOT or flip.env("OCF_ROOT") or "/usr/lib/ocf",
     provider = provider,
     type = agent_type,
-    instance = tostring(spec.id or call.name),
-    time_left = call.time_left,
+    instance = tostring(spec.id or default_id),
   }
   return {
     is_address = table.find(ADDRESS_AGENTS, agent_type) ~= nil,

@@ -20,13 +20,6 @@ type Resource = {
   announce: (() -> ())?,
 }
 
-local began = os.clock()
-
--- Returns the milliseconds until the hook's deadline.
-local function time_left(): number
-  return math.max(0, math.floor(flip.timeout - (os.clock() - began) * 1000))
-end
-
 local function new_address(spec: Settings, _: any, config: Settings): Resource
   local parts = string.split(tostring(spec.ip), "@")
   local address, interface = parts[1], parts[2] or config.interface or "auto"
@@ -79,7 +72,7 @@ local function new_resource(spec: any, name: string, config: Settings): Resource
         error(`unknown key \`{key}\`; expected {table.concat(kind.keys, ", ")}`, 0)
       end
     end
-    return kind.new(spec, { name = name, time_left = time_left }, config)
+    return kind.new(spec, name, config)
   end
   error("expected a resource with one of the keys `agent`, `unit` and `ip`", 0)
 end

@@ -81,12 +81,12 @@ local function kill(unit: string)
   systemctl(unit, { "kill", "--signal=KILL", `--kill-who={whom}` })
 end
 
-local function stop(unit: string, time_left: number)
+local function stop(unit: string)
   -- At a shutdown, the unit's stop is queued already, and may be ordered after that of flip, which waits for this hook.
   local words = if has_job(show(unit)) then { "stop", "--job-mode=ignore-dependencies" } else { "stop" }
 
   -- Only a timeout raises an error.
-  if flip.reason == "lease_lost" and not pcall(systemctl, unit, words, time_left * GRACE_SHARE) then
+  if flip.reason == "lease_lost" and not pcall(systemctl, unit, words, flip.time_left() * GRACE_SHARE) then
     kill(unit)
   end
 
@@ -110,7 +110,7 @@ local function preflight(unit: string)
   end
 end
 
-local function new(spec: Settings, call: { time_left: () -> number }): any
+local function new(spec: Settings): any
   local unit = spec.unit
   -- A pattern would stop all units that match it.
   if type(unit) ~= "string" or not string.match(unit, "^[%w:_.@\\-]+$") then
@@ -121,7 +121,7 @@ local function new(spec: Settings, call: { time_left: () -> number }): any
     is_address = false,
     state = function(is_probe: boolean) return state(unit, is_probe) end,
     start = function() start(unit) end,
-    stop = function() stop(unit, call.time_left()) end,
+    stop = function() stop(unit) end,
     preflight = function() preflight(unit) end,
   }
 end

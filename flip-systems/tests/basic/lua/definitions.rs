@@ -50,6 +50,7 @@ const API: &[(&str, &str, &str)] = &[
         "Why the hook runs. For example, it is `start` if the item simply belongs on this server, `member_down` if another server has died, and `member_left` if it was stopped. [Events](events.md#reasons) lists all values, but calls these three `home`, `failover` and `leave`. In `observe`, it is `adopted` when the daemon starts, and `drift` in the periodic calls.",
     ),
     ("timeout", "number", "How long the hook may take, in milliseconds."),
+    ("time_left", "() -> number", "Returns the milliseconds until flip stops this call."),
     (
         "token",
         "string?",

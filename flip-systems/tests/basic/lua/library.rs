@@ -148,6 +148,18 @@ fn later_ends_the_call_and_brings_another_until_the_timeout() {
 }
 
 #[test]
+fn a_repeated_call_keeps_its_timeout_and_has_less_time_left() {
+    let text = "
+        if flip.state.add('has waited', true) then flip.later(300) end
+        assert(flip.timeout == 60000, flip.timeout)
+        assert(flip.time_left() > 0 and flip.time_left() <= 59700, flip.time_left())
+    ";
+    let folder = Folder::new(&[("main", text)]);
+    let call = ScriptCall { timeout: Duration::from_secs(60), ..folder.call("main") };
+    assert_eq!(folder.run(vec![call]), [Ok(())]);
+}
+
+#[test]
 fn lines_returns_before_the_body_ends() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());

@@ -146,8 +146,8 @@ impl Takeover {
             let call = ScriptCall {
                 config: Arc::new(config.clone()),
                 reason: hook.to_owned(),
-                // `hetzner_failover` begins no switch with less than a minute left.
-                timeout: Duration::from_secs(240),
+                // The least that `hetzner_failover` accepts.
+                timeout: Duration::from_secs(60),
                 ..ScriptCall::new(&engine.script("driver").unwrap(), ScriptHook::Alive, "s", "shop.test")
             };
             let mut result = runtime.block_on(engine.call(call.clone())).result;

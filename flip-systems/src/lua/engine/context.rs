@@ -15,7 +15,7 @@ use flip_runtime::os::lock;
 use mlua::StdLib;
 use tokio::sync::Semaphore;
 
-use super::{EngineSetup, ScriptCall, ScriptHook, ScriptOutcome};
+use super::{CallReport, EngineSetup, ScriptCall, ScriptHook, ScriptOutcome};
 use crate::ip::ScriptAddresses;
 use crate::lua::api::ApiContext;
 use crate::lua::api::cache::Cache;
@@ -116,8 +116,18 @@ impl EngineContext {
         entry: &EntryPoint,
     ) -> Attempt {
         let mut spent = Duration::ZERO;
+        let mut previous = None;
         loop {
             let attempt = self.execute(call, entry, spent).await;
+
+            // The last attempt may get only moments. Then the script's reason for waiting explains the
+            // failure, and the line at which the deadline has stopped it does not.
+            let CallReport { result, wall, .. } = &attempt.report;
+            let is_cut_short = result.is_err() && spent + *wall >= call.timeout && *wall < spent;
+            if is_cut_short && let Some(previous) = previous {
+                return previous;
+            }
+
             let Some(delay) = attempt.retry_after else { return attempt };
             let Ok(ScriptOutcome::No(why)) = &attempt.report.result else { return attempt };
 
@@ -134,6 +144,7 @@ impl EngineContext {
                 text: &format!("{why}; calling it again in {} ms", delay.as_millis()),
             });
             self.sleep(delay).await;
+            previous = Some(attempt);
         }
     }
 

@@ -160,6 +160,21 @@ fn a_repeated_call_keeps_its_timeout_and_has_less_time_left() {
 }
 
 #[test]
+fn a_timeout_is_blamed_on_the_waiting_or_the_last_call_whichever_took_longer() {
+    let outcome_after_pause = |pause: u32| {
+        let text = format!(
+            "if flip.state.add('has waited', true) then flip.later({pause}, 'busy') end flip.sleep(1e6)"
+        );
+        let folder = Folder::new(&[("main", &text)]);
+        let call = ScriptCall { timeout: Duration::from_secs(3), ..folder.call("main") };
+        folder.run(vec![call]).remove(0).unwrap_err()
+    };
+
+    assert_eq!(outcome_after_pause(2500), "main.lua: busy");
+    assert_eq!(outcome_after_pause(10), "main.lua:1: took longer than 3s and was stopped in flip.sleep");
+}
+
+#[test]
 fn lines_returns_before_the_body_ends() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());

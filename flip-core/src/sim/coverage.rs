@@ -3,8 +3,8 @@
 #[cfg(feature = "harness")]
 use std::cell::Cell;
 
-/// The names of all situations. Each has a bit in a `u128`, so a new one may have to replace one that
-/// another implies.
+/// The names of all situations. Each has a bit in a `u128`, so a new one may have to replace one
+/// that another implies.
 pub const NAMES: &[&str] = &[
     "abstained: no contact",
     "abstained: stalled",

@@ -195,7 +195,7 @@ fn flushed_addresses_are_back_and_whoever_flushes_again_and_again_is_named() {
 #[test]
 #[ignore = "system"]
 fn an_address_stays_when_the_first_one_of_its_network_goes() {
-    // Not in the servers' own network: `d0` reaches none of them, so flip would soon find it cut off.
+    // Not the servers' own network: `d0` reaches none of them, so flip would find it cut off.
     let address = IpAddr::from([10, 78, 0, 200]);
     let item = format!("{address}/24");
     let h0 = Who::Host(0);

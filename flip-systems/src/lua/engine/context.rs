@@ -93,8 +93,8 @@ impl EngineContext {
         Launcher::new(system, if is_on_host { HookContext::Host } else { HookContext::Daemon })
     }
 
-    /// Runs a call once, as soon as it gets a permit. `spent` is the part of its timeout that earlier
-    /// attempts have used.
+    /// Runs a call once, as soon as it gets a permit. `spent` is the part of its timeout that
+    /// earlier attempts have used.
     pub(super) async fn execute(
         self: &Arc<Self>,
         call: &ScriptCall,
@@ -120,8 +120,8 @@ impl EngineContext {
         loop {
             let attempt = self.execute(call, entry, spent).await;
 
-            // The last attempt may get only moments. Then the script's reason for waiting explains the
-            // failure, and the line at which the deadline has stopped it does not.
+            // The last attempt may get only moments. Then the script's reason for waiting explains
+            // the failure, and the line at which the deadline has stopped it does not.
             let CallReport { result, wall, .. } = &attempt.report;
             let is_cut_short = result.is_err() && spent + *wall >= call.timeout && *wall < spent;
             if is_cut_short && let Some(previous) = previous {

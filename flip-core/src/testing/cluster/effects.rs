@@ -18,6 +18,8 @@ pub(crate) enum CheckAnswer {
     Sick,
     /// Only the first of an item's checks fails.
     FirstFails,
+    /// The first of an item's checks passes, and the others never answer.
+    OnlyFirstAnswers,
     /// The service reports a different role.
     Other,
     /// Inconclusive: no connection is left.
@@ -256,7 +258,8 @@ impl TestCluster {
             CheckAnswer::Sick | CheckAnswer::FirstFails => Err(CheckFault::Failed("no answer".to_owned())),
             CheckAnswer::Other => Err(CheckFault::OtherRole("it is a standby".to_owned())),
             CheckAnswer::Full => Err(CheckFault::NotAsked("no connection left".to_owned())),
-            CheckAnswer::Never => return,
+            CheckAnswer::OnlyFirstAnswers if call.check.check == 0 => Ok(()),
+            CheckAnswer::Never | CheckAnswer::OnlyFirstAnswers => return,
         };
 
         let delay = if let CheckAnswer::Slow(ms) = answer { MS(ms) } else { Duration::ZERO };

@@ -19,7 +19,9 @@ use crate::base::limits;
 use crate::base::time::Time;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::faults::FaultKind;
 use crate::node::items::health::CheckTracker;
+use crate::placement::check_results::check_ids;
 
 /// How long a server waits after each overload by the clients of its item.
 const OVERLOAD_HOLD_DOWN_PERIOD: Duration = Duration::from_secs(60);
@@ -57,7 +59,8 @@ impl Items {
 
     /// Returns whether a check that passes again may be kept in its hold-down, because the item is
     /// no worse off on another server. That server must be fit for the item, except after an
-    /// overload: then the item's clients would make the check time out here again.
+    /// overload: then the item's clients would make the check time out here again, so that server
+    /// may fail it too.
     pub(super) fn is_hold_down_harmless(&self, base: &LowerLayers, index: usize, at: ItemRef) -> bool {
         // An item that has not left yet would have to move only because of the hold-down.
         let is_only_here = self.local_state(at) == ItemState::Active
@@ -66,9 +69,20 @@ impl Items {
             return false;
         }
 
-        let is_elsewhere =
-            matches!(self.assigned_holders(base, at)[..], [holder] if holder != base.cx.config.me);
-        self.is_placed_on_fit_peer(base, at) || (is_elsewhere && self.health.trackers[index].was_overloaded())
+        let is_no_worse_elsewhere = matches!(
+            self.assigned_holders(base, at)[..],
+            [holder] if holder != base.cx.config.me && !self.fails_what_works_here(base, at, holder)
+        );
+        self.is_placed_on_fit_peer(base, at)
+            || (is_no_worse_elsewhere && self.health.trackers[index].was_overloaded())
+    }
+
+    /// Returns whether another server lacks an item's link, or fails a check that passes here.
+    fn fails_what_works_here(&self, base: &LowerLayers, at: ItemRef, server: usize) -> bool {
+        let unfit = &base.gossip.facts.of(server).unfit;
+        let mut results = check_ids(&base.cx.config, at).into_iter().zip(self.own_check_results(at));
+        self.fault_on(base, server, at) == Some(FaultKind::Unusable)
+            || results.any(|(id, passes_here)| passes_here && unfit.contains_key(&id))
     }
 }
 

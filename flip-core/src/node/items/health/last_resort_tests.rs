@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::base::event::{Event, ItemState};
 use crate::config::checks::PassesOn;
 use crate::config::{
-    Config, Failback, IsolationPolicy, RUN_HANDLERS, StartStopCommands, SystemKind, WhenAllFail,
+    CheckKind, Config, Failback, IsolationPolicy, RUN_HANDLERS, StartStopCommands, SystemKind, WhenAllFail,
 };
 use crate::interface::NodeInput;
 use crate::io::Command;
@@ -204,6 +204,40 @@ fn an_overload_that_follows_the_item_moves_it_once_to_each_server() {
     cluster.cut_off(&[holder]);
     cluster.run(MS(3000));
     assert!(cluster.holders().iter().any(|other| *other != holder), "the others can still take it");
+}
+
+/// Lets checks of the holder time out until its item has left. Then `later` befalls the others.
+fn time_out_until_moved(cluster: &mut TestCluster, timeout: CheckAnswer, later: CheckAnswer) {
+    cluster.effects.check_answers[0] = timeout;
+    cluster.run_until(|cluster| matches!(cluster.holders()[..], [1 | 2]));
+    cluster.effects.check_answers[0] = CheckAnswer::Well;
+    cluster.run(MS(5000));
+
+    cluster.effects.check_answers[1..].fill(later);
+    cluster.run(MS(10_000));
+}
+
+#[test]
+fn an_overloaded_server_takes_the_item_back_from_one_that_fails_another_check() {
+    for (later, is_back) in [(CheckAnswer::FirstFails, true), (CheckAnswer::OnlyFirstAnswers, false)] {
+        let mut cluster = started(|config| {
+            keep(config);
+            let checks = &mut config.systems[0].items[0].checks;
+            checks.push(checks[0].clone());
+        });
+        time_out_until_moved(&mut cluster, CheckAnswer::OnlyFirstAnswers, later);
+        assert_eq!(cluster.holders() == [0], is_back, "{:?}", cluster.states());
+    }
+}
+
+#[test]
+fn a_ping_that_times_out_is_no_overload() {
+    let mut cluster = started(|config| {
+        keep(config);
+        config.systems[0].items[0].checks[0].kind = CheckKind::Ping { ip: [192, 0, 2, 1].into() };
+    });
+    time_out_until_moved(&mut cluster, CheckAnswer::Never, CheckAnswer::Never);
+    assert_eq!(cluster.holders(), [0]);
 }
 
 #[test]

@@ -16,6 +16,7 @@ use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::Time;
+use crate::config::CheckKind;
 use crate::config::checks::PassesOn;
 use crate::interface::Effect;
 use crate::io::{CheckCall, CheckFault};
@@ -170,10 +171,12 @@ impl Items {
             let is_holder = self.holds_item_of(base, index);
             let tracker = &mut self.health.trackers[index];
             // A timeout on the holder may come from the load of the item's clients. `hold_down`
-            // then delays the check's recovery, because the load would return with the item.
+            // then delays the check's recovery, because the load would return with the item. But a
+            // ping does not reach the service, and times out whenever its target is away.
             if result.is_err() && tracker.state == Fitness::Fit {
+                let is_ping = matches!(tracker.spec.kind, CheckKind::Ping { .. });
                 tracker.timed_out_as_holder =
-                    is_holder && base.cx.now.since(run.since) >= tracker.spec.timeout;
+                    is_holder && !is_ping && base.cx.now.since(run.since) >= tracker.spec.timeout;
             }
 
             // The failure of a check that an edit has added counts as inconclusive until the check

@@ -260,6 +260,9 @@ impl NodeLeases {
     /// repeated every quarter of a lease, and also as soon as a voter's refusal ends. The missing
     /// grant is urgent in a rolling restart: the next voter may stop right after the previous one
     /// has begun to grant again, and the lease then depends on the previous one.
+    ///
+    /// Fast retries keep their pace. The quorum may include the former holder, which is about to
+    /// stop, while another voter has got the claim before that server's release.
     fn complete_or_slow_down(&mut self, cx: &Ctx, voters: &[usize], position: usize) {
         let is_leased = self.has_token(cx, position) && self.holder.deadline(position) > Some(cx.now);
         if !is_leased {
@@ -268,7 +271,9 @@ impl NodeLeases {
 
         if voters.iter().all(|voter| self.holder.has(*voter, position)) {
             self.pending_claims.remove(&position);
-        } else if let Some(pending) = self.pending_claims.get_mut(&position) {
+        } else if let Some(pending) = self.pending_claims.get_mut(&position)
+            && pending.fast_retries == 0
+        {
             let mut retry_at = cx.now + self.lease / 4;
             if let Some(refused_until) = pending.refused_until.filter(|until| *until > cx.now) {
                 retry_at = retry_at.min(refused_until);

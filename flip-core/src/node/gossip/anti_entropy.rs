@@ -7,8 +7,8 @@
 //! 3. If they differ, it sends its whole state in `request_state`, and gets the other's in return.
 //!    Both merge what is newer.
 //!
-//! A node also exchanges the state with the first server that it finds up. A difference in the
-//! config is only reported here, not repaired.
+//! A node also exchanges the state with its first contact after a start, and after it was declared
+//! down. A difference in the config is only reported here, not repaired.
 //!
 //! In a small cluster all servers probe each other (a *full mesh*), and in a larger one the SWIM
 //! protocol probes them.
@@ -37,7 +37,7 @@ const FIRST_STATE_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) struct SyncState {
     /// Number of times that `publication` still has to repeat this node's newest facts.
     pub(super) facts_retransmits_left: usize,
-    /// True if another server was up since this generation began.
+    /// True if this generation has had its first contact.
     contacted: bool,
     /// When a full state was last requested.
     state_requested_at: Option<Time>,
@@ -140,6 +140,13 @@ impl Gossip {
         self.sync.state_requested_at = Some(cx.now);
         self.sync.state_requested_from = Some(server);
         self.send_state_request(cx, members, server);
+    }
+
+    /// Exchanges the whole state with a server, if it is the first contact of this generation.
+    pub(crate) fn on_contact(&mut self, cx: &mut Ctx, members: &Membership, server: usize) {
+        if self.sync.take_first_contact() {
+            self.request_state(cx, members, server);
+        }
     }
 
     /// Repeats a request for the state at once: `server` may have refused the last one because it

@@ -133,7 +133,7 @@ impl Items {
     /// with the same items, and asks the other servers what became of them.
     fn start_generation(&mut self, base: &mut LowerLayers, generation: u64) {
         base.members.start_generation(&mut base.cx, generation);
-        // As after a start, the next server that is up counts as this node's first contact.
+        // As after a start, this node gets the state from its first contact.
         base.gossip.sync.reset_first_contact();
         self.publish_facts(base);
         base.gossip.republish_script_facts(&mut base.cx, &base.members);

@@ -58,7 +58,12 @@ impl NodeParts {
             }
             Message::LeaveAck(leave) => members.on_leave_ack(cx, server, leave),
             // Flaps are the recent verdicts that this node was down, as the sender remembers them.
-            Message::Flaps(flaps) => members.merge_flaps(cx, cx.config.me, &flaps),
+            Message::Flaps(flaps) => {
+                members.merge_flaps(cx, cx.config.me, &flaps);
+                // The sender has noticed this node's return. No member comes up in this node's own
+                // view, because it could declare none down while it was cut off.
+                gossip.on_contact(cx, members, server);
+            }
 
             // `accept_sender` refuses the facts if their generation is over, or if the sender may
             // be able to send but not to receive.

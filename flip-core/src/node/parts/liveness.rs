@@ -89,11 +89,7 @@ impl NodeParts {
             voters.forget_status(&cx.config.servers[server].id);
         }
 
-        // This node exchanges its whole state with the first member that it meets in each of its
-        // own generations.
-        if gossip.sync.take_first_contact() {
-            gossip.request_state(cx, members, server);
-        }
+        gossip.on_contact(cx, members, server);
         // A server's *feature version* says which messages its release understands. Pings carry the
         // request for it, but in a large cluster most servers never ping each other.
         if is_known_by_gossip && !members.is_full_mesh(cx) {

@@ -242,8 +242,13 @@ fn standing(base: &LowerLayers, wanted: &Model, at: ItemRef) -> Standing {
 
     let staying =
         cx.config.servers.iter().enumerate().filter(|(_, it)| wanted.servers.with_id(&it.id).is_some());
-    let up = staying.map(|(server, _)| server).filter(|it| *it == cx.config.me || members.view.is_up(*it));
-    up.map(standing_on).max().unwrap_or(Standing::Unserved)
+    // Without a quorum, a dead holder stays up. Its items must not block the forced change that
+    // brings the quorum back.
+    let is_running = |server: &usize| {
+        *server == cx.config.me || (members.view.is_up(*server) && !members.is_unreachable(*server))
+    };
+    let running = staying.map(|(server, _)| server).filter(is_running);
+    running.map(standing_on).max().unwrap_or(Standing::Unserved)
 }
 
 /// Returns the ids of the servers that may hold one of these items.

@@ -97,6 +97,19 @@ fn a_silent_server_blocks_nothing_and_proves_nothing() {
 }
 
 #[test]
+fn a_dead_holder_that_no_quorum_can_declare_down_blocks_no_forced_change() {
+    let mut cluster = started("keep", &[]);
+    cluster.effects.missing_interfaces.extend([(1, "eth0")]);
+    cluster.power_off(0);
+    cluster.power_off(VOTER);
+    cluster.run(30 * SECOND);
+
+    let vote = edit(json!({"change_server": {"id": "b", "change": {"votes": true}}}));
+    let answer = cluster.change(1, Command::ByForce(Box::new(vote)), ChangeOptions::default()).unwrap_err();
+    assert!(answer.starts_with("server b changed, but the change is saved on only 1 of 3"), "{answer}");
+}
+
+#[test]
 fn a_removal_is_never_refused() {
     let mut cluster = started("keep", &[]);
     let retire = |id: &str| edit(json!({"change_server": {"id": id, "change": {"systems": []}}}));

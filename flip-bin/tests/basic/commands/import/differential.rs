@@ -452,7 +452,8 @@ impl Import {
         let mut words = fact.split(' ');
         let (kind, subject) = (words.next().unwrap(), words.next().unwrap());
         let has = |words: &str| self.remarks.contains(words);
-        let hosts_differ = has("has other routes or options") || has("is defined in");
+        let is_inherited = !is_lost && has("now gets those of the others");
+        let hosts_differ = is_inherited || has("has other routes or options") || has("is defined in");
         match kind {
             "address" => {
                 let ip = subject.split('/').next().unwrap();

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
+use std::fmt::Display;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
@@ -101,8 +102,17 @@ impl Processes {
     pub fn stop(&mut self, name: &str, signal: Signal) -> anyhow::Result<()> {
         self.signal(name, signal)?;
         let status = self.running.remove(name).context("it runs")?.wait(Duration::from_secs(60))?;
-        ensure!(status.success(), "{name} has ended with {status}; logs: {}", self.scratch.path().display());
+        ensure!(status.success(), "{name} has ended with {status}:\n{}", self.warnings([name]));
         Ok(())
+    }
+
+    /// Returns the warnings and errors that these processes have logged. They tell whether a
+    /// process was paused or declared down, and whether a lease has expired.
+    pub fn warnings(&self, names: impl IntoIterator<Item = impl Display>) -> String {
+        let logs: String = names.into_iter().map(|name| self.scratch.read(&format!("{name}.log"))).collect();
+        // The error that `main` returns, and a panic, have no level.
+        let warnings = logs.lines().filter(|line| !line.contains(" INFO "));
+        Vec::from_iter(warnings).join("\n")
     }
 
     /// Returns the next line of any process; none if there is none until `deadline`.

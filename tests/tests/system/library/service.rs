@@ -90,14 +90,6 @@ fn check_metrics(processes: &Processes, member: usize) {
     assert!(text.contains("flip_quorum_seen 1\n"), "{text}");
 }
 
-/// Returns the warnings and errors of the first `count` members. They tell whether a process was
-/// paused, and whether a lease has expired.
-fn warnings(processes: &Processes, count: usize) -> String {
-    let logs: String = (0..count).map(|n| processes.scratch.read(&format!("{n}.log"))).collect();
-    let lines: Vec<_> = logs.lines().filter(|line| line.contains("WARN") || line.contains("ERROR")).collect();
-    lines.join("\n")
-}
-
 /// Ends all clients, also if the test or one of them fails.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
@@ -185,7 +177,7 @@ fn among_ten_pods_a_good_release_moves_each_shard_once_and_a_bad_one_stops() {
         println!("good release: {moves} moves, {good_failed} of {good_sent} requests failed");
         println!("bad release: {bad_failed} of {bad_sent} requests failed");
         assert!(good_failed == 0 && moves * 10 <= SHARDS * 11 && bad_failed * 100 <= bad_sent);
-        assert_eq!(warnings(&processes, bad), "");
+        assert_eq!(processes.warnings(0..bad), "");
     });
 }
 
@@ -276,7 +268,7 @@ fn rotate_under_load(members: usize, load: Duration) {
     let more_rounds = |processes: &Processes| {
         let goal = rounds.load(Ordering::Relaxed) + 2 * CLIENTS * KEYS;
         let is_done = || rounds.load(Ordering::Relaxed) > goal || stop.load(Ordering::Relaxed);
-        let logs = || warnings(processes, SECRETS.len() * members);
+        let logs = || processes.warnings(0..SECRETS.len() * members);
         until("the clients go on", Duration::from_secs(60), logs, is_done);
         assert!(!stop.load(Ordering::Relaxed), "a client has failed; the members have logged:\n{}", logs());
     };

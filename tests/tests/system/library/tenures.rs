@@ -57,10 +57,9 @@ impl Tenures {
                 return;
             }
 
-            let logs = processes.scratch.path().display();
-            let line = processes
-                .next_line(deadline)
-                .unwrap_or_else(|| panic!("the shards do not spread; see {logs}"));
+            let Some(line) = processes.next_line(deadline) else {
+                panic!("the shards do not spread:\n{}", processes.warnings(processes.running.keys()));
+            };
             self.record(&line);
         }
     }

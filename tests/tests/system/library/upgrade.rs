@@ -15,7 +15,7 @@ fn a_program_is_upgraded_one_process_at_a_time_and_back() {
     let mut processes = Processes::new().unwrap();
     let start = |processes: &mut Processes, n: usize, program: &str| {
         let mut command = processes.member(program, n, MEMBERS).unwrap();
-        command.env("ID", n.to_string()).env("SHARDS", SHARDS.to_string()).env("FAST", "");
+        command.env("ID", n.to_string()).env("SHARDS", SHARDS.to_string());
         command.env("STATE", processes.scratch.path());
         processes.start(&n.to_string(), command).unwrap();
     };

@@ -153,7 +153,7 @@ impl Ctx {
         // Step 1. The challenge was XORed with a hash of its destination (`bind_to_address`). Doing
         // the same to the proof restores the original number only if that destination was `at`.
         let answer = hello.map(|hello| Hello { proof: bind_to_address(hello.proof, at), ..hello });
-        if !self.channel.sessions.verify_other_address(header, at, answer, self.now) {
+        if !self.channel.sessions.verify_other_address(header, answer, self.now) {
             let proof = match hello {
                 Some(hello) if may_have_moved => hello.challenge,
                 _ => Hello::NONE,

@@ -50,11 +50,8 @@ struct PeerSessions {
     live: Option<ProvenSession>,
     /// The session that was live before; most servers have none.
     former: Option<Box<ProvenSession>>,
-    /// A second daemon with this id, which is refused while the first one is alive.
-    duplicate: Option<SecondDaemon>,
-    /// The address from which a sender at another address than the known one last answered a
-    /// challenge. The module `other_address` recognizes a restart of the second daemon by it.
-    duplicate_addr: Option<SocketAddr>,
+    /// Further daemons with this id, oldest first. They are refused while the first one is alive.
+    second_daemons: Vec<SecondDaemon>,
     /// The challenge that a new session has to return.
     challenge: SessionChallenge,
     /// When a session that had not proven itself was last answered.
@@ -286,7 +283,7 @@ impl Sessions {
             peer.former.as_ref().is_none_or(|former| former.id != header.session),
             "a session must have only one replay window"
         );
-        peer.duplicate = None;
+        peer.second_daemons.clear();
         ProofOutcome::NewSession
     }
 
@@ -345,7 +342,8 @@ impl PeerSessions {
         first.last_heard = now;
         first.last_answered = now;
         let second = self.live.replace(first);
-        self.duplicate = second.as_ref().map(|second| SecondDaemon { session: second.id, known_since: now });
+        self.second_daemons =
+            Vec::from_iter(second.iter().map(|second| SecondDaemon { session: second.id, known_since: now }));
 
         // A second daemon that has long been silent has ended, or is reported when it returns.
         match second.filter(|second| now.since(second.last_heard) <= limits::DUPLICATE_ID_WINDOW) {
@@ -382,24 +380,20 @@ mod tests {
         sessions.verify_proof(&header(session, 1), &hello(challenge), None, now)
     }
 
-    /// The config has the address of a second daemon, so the first one is "at another address" too.
+    fn answer_from_other_address(sessions: &mut Sessions, session: u64, now: Time) {
+        let challenge = sessions.challenge_address(1, session, now).expect("none was sent lately");
+        assert!(sessions.verify_other_address(&header(session, 1), Some(hello(challenge)), now));
+    }
+
+    /// Session 8 is a copy of 7. Then 7 is killed, and starts again as 9.
     #[test]
     fn a_restarted_daemon_is_no_duplicate_of_its_former_run() {
-        let [first, second] = [1, 2].map(|host| SocketAddr::from(([10, 0, 0, host], 2200)));
-        let later = |ms| AT + Duration::from_millis(ms);
-        let answer_from = |sessions: &mut Sessions, session, at, now| {
-            let challenge = sessions.challenge_address(1, session, now).expect("none was sent lately");
-            assert!(sessions.verify_other_address(&header(session, 1), at, Some(hello(challenge)), now));
-        };
-
-        let mut sessions = Sessions::default();
-        let challenge = sessions.challenge(1, 5, AT);
-        sessions.verify_proof(&header(7, 1), &hello(challenge), Some(first), AT);
-        answer_from(&mut sessions, 8, second, AT);
+        let mut sessions = with_second_address(AT);
         assert!(sessions.is_duplicate_session(&header(8, 2), AT));
 
-        answer_from(&mut sessions, 9, first, later(500));
-        assert!(!sessions.is_duplicate_session(&header(9, 2), later(500)));
+        let later = AT + Duration::from_millis(500);
+        answer_from_other_address(&mut sessions, 9, later);
+        assert!(!sessions.is_duplicate_session(&header(9, 2), later));
     }
 
     #[test]
@@ -473,10 +467,7 @@ mod tests {
     fn with_second_address(now: Time) -> Sessions {
         let mut sessions = Sessions::default();
         live(&mut sessions, 7, AT);
-
-        let elsewhere = SocketAddr::from(([10, 0, 0, 2], 2301));
-        let challenge = sessions.challenge_address(1, 5, now).unwrap();
-        assert!(sessions.verify_other_address(&header(8, 1), elsewhere, Some(hello(challenge)), now));
+        answer_from_other_address(&mut sessions, 8, now);
         sessions
     }
 

@@ -22,6 +22,9 @@ use crate::node::channel::rate_limit::pass_rate_limit;
 use crate::wire::message::Hello;
 use crate::wire::seal::PacketHeader;
 
+/// The most further daemons that are remembered for one id.
+const MAX_SECOND_DAEMONS: usize = 8;
+
 /// The daemon that this node accepts, of two with one id.
 pub(crate) struct FirstDaemon {
     pub(crate) session: u64,
@@ -55,12 +58,11 @@ impl Sessions {
     }
 
     /// Returns whether a hello proves that a daemon with a server's id runs at another address than
-    /// the config's. If so, that daemon is recorded as `duplicate`, which is only a suspicion until
-    /// `is_duplicate_session` confirms it.
+    /// the config's. If so, that daemon is recorded. It is a duplicate only if
+    /// `is_duplicate_session` confirms that.
     pub(crate) fn verify_other_address(
         &mut self,
         header: &PacketHeader,
-        at: SocketAddr,
         hello: Option<Hello>,
         now: Time,
     ) -> bool {
@@ -70,25 +72,17 @@ impl Sessions {
             return false;
         }
 
-        let previous_addr = peer.duplicate_addr.replace(at);
-        let is_known_addr =
-            previous_addr == Some(at) || peer.live.as_ref().is_some_and(|live| live.from == Some(at));
-        let is_restart =
-            is_known_addr && peer.duplicate.is_some_and(|second| second.session != header.session);
-
-        // `is_duplicate_session` tests whether the live session still ran at `known_since`. That
-        // time is kept when the same daemon or a further one answers, so that repeated answers do
-        // not put off the test. It starts anew after a restart of either daemon, because the live
-        // session may have ended meanwhile.
-        let known_since = match peer.duplicate {
-            Some(SecondDaemon { known_since, .. })
-                if !is_restart && now.since(known_since) <= limits::DUPLICATE_ID_WINDOW =>
-            {
-                known_since
+        // `is_duplicate_session` tests whether the live session still ran at `known_since`. Repeated
+        // answers keep that time, so that they do not put off the test. Each daemon has its own
+        // time, because the live session may have ended between the starts of two.
+        let daemons = &mut peer.second_daemons;
+        daemons.retain(|second| now.since(second.known_since) <= limits::DUPLICATE_ID_WINDOW);
+        if daemons.iter().all(|second| second.session != header.session) {
+            if daemons.len() == MAX_SECOND_DAEMONS {
+                daemons.remove(0);
             }
-            _ => now,
-        };
-        peer.duplicate = Some(SecondDaemon { session: header.session, known_since });
+            daemons.push(SecondDaemon { session: header.session, known_since: now });
+        }
         true
     }
 
@@ -96,12 +90,11 @@ impl Sessions {
     /// session must have been heard recently, and must still have run when the second one became
     /// known. Otherwise the server was merely restarted at another address.
     pub(crate) fn is_duplicate_session(&self, header: &PacketHeader, now: Time) -> bool {
-        let Some(PeerSessions { live: Some(live), duplicate: Some(second), .. }) = self.get(header.server)
-        else {
+        let Some(PeerSessions { live: Some(live), second_daemons, .. }) = self.get(header.server) else {
             return false;
         };
-        second.session == header.session
-            && live.was_running_at(second.known_since)
+        let second = second_daemons.iter().find(|second| second.session == header.session);
+        second.is_some_and(|second| live.was_running_at(second.known_since))
             && now.since(live.last_heard) <= limits::DUPLICATE_ID_WINDOW
     }
 

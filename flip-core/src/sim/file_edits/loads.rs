@@ -40,7 +40,7 @@ pub(super) struct Load {
     writes: Vec<WriteId>,
     /// Those that no other load has had, so that a majority has them when this one is answered.
     own_writes: Vec<WriteId>,
-    /// True if flip is expected to take the file for an old copy.
+    /// True if the cluster has merged the file before, so that flip may take it for an old copy.
     pub(super) is_backup: bool,
     /// The start that had not merged its file when this reload began. It goes on if the reload
     /// fails.
@@ -121,6 +121,9 @@ impl Admin {
     }
 
     pub(super) fn power_off(&mut self, at: usize) {
+        if let Some(file) = self.fleet.machines[at].unsaved_loaded_file() {
+            self.forgotten_loads.insert(at, file);
+        }
         self.fleet.power_off(at);
         self.loads.remove(&at);
     }
@@ -152,7 +155,8 @@ impl Admin {
 
         let pending_start = self.loads.remove(&at).filter(|load| load.request.is_none()).map(Box::new);
         let layer = self.fleet.machines[at].file_layer();
-        let load = Load { request, file, layer, writes, own_writes, is_backup: false, pending_start };
+        let is_backup = self.forgotten_loads.get(&at).is_some_and(|merged| merged.text == layer.text);
+        let load = Load { request, file, layer, writes, own_writes, is_backup, pending_start };
         self.loads.insert(at, load);
     }
 

@@ -23,6 +23,7 @@ use self::loads::{FileWrite, Load};
 use super::fleet::files::name_of;
 use super::fleet::{Exit, Fleet, Observation};
 use crate::base::event::Event;
+use crate::catalog::FileLayer;
 use crate::interface::{CommandFailure, StopReason};
 use crate::io::HookAction;
 
@@ -88,6 +89,9 @@ struct Admin {
     files: BTreeMap<usize, Document>,
     /// The file that each has loaded last, as far as that is certain.
     loaded: BTreeMap<usize, Document>,
+    /// The files that were merged since the last rest, just before a power cut. Their servers have
+    /// no record of that, and merge them again.
+    forgotten_loads: BTreeMap<usize, FileLayer>,
     /// None if the admin edits each file by hand.
     template: Option<Document>,
     /// The changes of files since the last rest.
@@ -133,6 +137,7 @@ impl Admin {
             is_pair: server_count == 2,
             files: BTreeMap::new(),
             loaded: BTreeMap::new(),
+            forgotten_loads: BTreeMap::new(),
             file_writes: Vec::new(),
             history: BTreeSet::from([first.clone()]),
             backups: vec![first.clone()],
@@ -244,6 +249,7 @@ impl Admin {
         self.outcome.comparisons += 1;
         self.file_writes.clear();
         self.commands.clear();
+        self.forgotten_loads.clear();
         self.may_refuse_template = false;
     }
 

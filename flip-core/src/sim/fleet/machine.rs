@@ -105,6 +105,13 @@ impl Machine {
         read_file(&self.file).layer
     }
 
+    /// Returns the file that the node has loaded, if the disk has no record of that yet.
+    pub(in crate::sim) fn unsaved_loaded_file(&self) -> Option<FileLayer> {
+        let queued = self.queued_loaded_file.as_ref()?;
+        let loaded = self.node.as_ref()?.catalog()?.loaded_file()?;
+        (*queued != self.disk.loaded_file).then(|| loaded.file.clone())
+    }
+
     /// Returns whether a process runs here, with a node or without.
     pub(in crate::sim) const fn has_process(&self) -> bool {
         self.node.is_some() || self.is_starting()

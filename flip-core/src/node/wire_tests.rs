@@ -379,6 +379,24 @@ fn the_report_of_one_member_stops_no_server_that_others_accept() {
     assert!(node.is_leaving(), "nobody does");
 }
 
+#[test]
+fn a_report_from_an_unknown_address_begins_a_contest_only_if_the_member_is_not_at_the_known_one() {
+    for has_moved in [false, true] {
+        let mut lan = lan_of("abc");
+        if has_moved {
+            lan.cut_link(0, 1);
+        }
+
+        let notice = DuplicateNotice { session: 1, known_ms: 1, other: addr("127.0.0.1:1") };
+        for _ in 0..2 {
+            lan.run(5 * SECOND);
+            let base = &mut lan.nodes[0].parts.base;
+            base.members.on_duplicate(&mut base.cx, 1, addr("127.0.0.1:2999"), notice);
+        }
+        assert_eq!(lan.nodes[0].is_leaving(), has_moved);
+    }
+}
+
 /// Fault matrix row 33, at another address: the second daemon takes nothing and reports the reason.
 #[test]
 fn a_second_daemon_gives_way() {

@@ -9,7 +9,7 @@
 //!   partition (X8). Both see that, and the one with the higher address yields.
 //!
 //! A report can be wrong: its sender may belong to a copy of the cluster, with the same key and
-//! ids. So only a report from a member's known address begins a contest.
+//! ids. So a report begins a contest only if it can be from a member of this cluster.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -92,9 +92,17 @@ impl Membership {
         self.duplicates.reports.insert(reporter, report);
 
         self.evaluate_duplicate_reports(cx);
-        if from == cx.addr_of(reporter) && self.leaving.is_none() {
+        if self.may_send_from(cx, reporter, from) && self.leaving.is_none() {
             self.advance_contest(cx, report);
         }
+    }
+
+    /// Returns whether a member is at this address, or has moved to one that this node cannot know.
+    /// The config lacks the new address of a member whose disk is full, and a member proves itself
+    /// only to the process that it accepts.
+    fn may_send_from(&self, cx: &Ctx, member: usize, from: SocketAddr) -> bool {
+        let only_others_hear_it = self.has_quorum && self.view.is_up(member) && self.is_unreachable(member);
+        from == cx.addr_of(member) || only_others_hear_it
     }
 
     /// Drops expired reports, and yields if the remaining ones show that this is a newcomer.

@@ -111,7 +111,7 @@ impl Processes {
     pub fn warnings(&self, names: impl IntoIterator<Item = impl Display>) -> String {
         let logs: String = names.into_iter().map(|name| self.scratch.read(&format!("{name}.log"))).collect();
         // The error that `main` returns, and a panic, have no level.
-        let warnings = logs.lines().filter(|line| !line.contains(" INFO "));
+        let warnings = logs.lines().filter(|line| !line.contains("INFO"));
         Vec::from_iter(warnings).join("\n")
     }
 

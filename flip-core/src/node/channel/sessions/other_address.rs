@@ -72,9 +72,9 @@ impl Sessions {
             return false;
         }
 
-        // `is_duplicate_session` tests whether the live session still ran at `known_since`. Repeated
-        // answers keep that time, so that they do not put off the test. Each daemon has its own
-        // time, because the live session may have ended between the starts of two.
+        // `is_duplicate_session` tests whether the live session still ran at `known_since`.
+        // Repeated answers keep that time, so that they do not put off the test. Each daemon has
+        // its own time, because the live session may have ended between the starts of two.
         let daemons = &mut peer.second_daemons;
         daemons.retain(|second| now.since(second.known_since) <= limits::DUPLICATE_ID_WINDOW);
         if daemons.iter().all(|second| second.session != header.session) {

@@ -69,12 +69,14 @@ impl Items {
             return false;
         }
 
-        let is_no_worse_elsewhere = matches!(
-            self.assigned_holders(base, at)[..],
-            [holder] if holder != base.cx.config.me && !self.fails_what_works_here(base, at, holder)
-        );
-        self.is_placed_on_fit_peer(base, at)
-            || (is_no_worse_elsewhere && self.health.trackers[index].was_overloaded())
+        if self.is_placed_on_fit_peer(base, at) {
+            return true;
+        }
+
+        let [holder] = self.assigned_holders(base, at)[..] else { return false };
+        holder != base.cx.config.me
+            && self.health.trackers[index].was_overloaded()
+            && !self.fails_what_works_here(base, at, holder)
     }
 
     /// Returns whether another server lacks an item's link, or fails a check that passes here.

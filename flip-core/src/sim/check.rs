@@ -1,5 +1,5 @@
-//! Checks the promises about what nodes do and report: P1, P2, P5, P7, P8, P11 and limits. `judge`
-//! checks those about what is in the kernels.
+//! Checks the promises about what nodes do and report: P1, P2, P5, P7, P8, P11, untouched items
+//! and limits. `judge` checks those about what is in the kernels.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -439,6 +439,14 @@ impl SimWorld {
                     && self.hosts[index].addresses[item].is_none()
                 {
                     self.broken("P7", format!("n{index} releases item {item}, which it never acquired"));
+                }
+                if call.reason == Reason::Redefined
+                    && !self.changes.redefined_items.contains(&self.things[item].id)
+                {
+                    self.broken(
+                        "untouched",
+                        format!("n{index} releases item {item}, which nobody redefined"),
+                    );
                 }
                 if planned(call.reason) && policy != IsolationPolicy::Drop {
                     self.check_successor(index, item, call.reason);

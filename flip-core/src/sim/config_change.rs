@@ -1,6 +1,7 @@
 //! Configs that change while daemons run. Each daemon continues under the new one at its own
 //! moment, as it does when a change spreads. A daemon that is down finds the change in its file.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -11,7 +12,7 @@ use super::fault::{DiskAfterCrash, Fault, ScheduledFault};
 use super::plan::{SimCase, SimIsolationPolicy, SimPlan};
 use super::world::SimWorld;
 use super::world_event::{QueuedInput, WorldEvent};
-use crate::base::id::ItemRef;
+use crate::base::id::{ItemId, ItemRef};
 use crate::base::quorum;
 use crate::base::time::Time;
 use crate::config::Config;
@@ -54,6 +55,8 @@ pub(super) struct ConfigChanges {
     electorates: Vec<(Vec<usize>, usize)>,
     /// How often items were redefined.
     redefined: u64,
+    /// The items that may have another definition than at first, by a change, an edit or a file.
+    pub(super) redefined_items: BTreeSet<ItemId>,
 }
 
 /// How long after a change nothing is promised about holders: the change spreads, and voters wait.
@@ -231,6 +234,7 @@ impl SimWorld {
                         &crate::config::Interface::Auto,
                     );
                     item.ip = part.ok();
+                    self.changes.redefined_items.insert(item.id);
                 }
                 ConfigChange::Turn if len > 1 => items.rotate_left(1),
                 ConfigChange::RemoveServer => {

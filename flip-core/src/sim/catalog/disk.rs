@@ -219,6 +219,8 @@ impl SimWorld {
     pub(super) fn write_file(&mut self, index: usize, written: WrittenConfig) -> Option<String> {
         let catalogs = self.catalogs.as_mut()?;
         catalogs.touched = true;
+        // A file ends the edits of its predecessor, so it may change any item.
+        self.changes.redefined_items.extend(self.things.iter().map(|thing| thing.id));
         catalogs.version = catalogs.version.max(written.version);
         let text = written.text(&catalogs.pool, &catalogs.plan);
         catalogs.shelves[index].written = written;

@@ -6,6 +6,7 @@ use serde_json::json;
 
 use super::SimEdit;
 use super::text::{POST_SCRIPT, WrittenConfig, address};
+use crate::base::id::ItemId;
 use crate::base::time::Time;
 use crate::catalog::{Catalog, CatalogEntry, CatalogKey, Edit, ResolvedScript};
 use crate::interface::{CommandFailure, FailureKind};
@@ -61,6 +62,7 @@ impl SimWorld {
             let (edit, key) = match ask {
                 SimEdit::Set { item, to } => {
                     let (item, thing) = catalogs.pool.thing(*item);
+                    self.changes.redefined_items.insert(ItemId::of(thing.system, &thing.name));
                     let value = catalogs.pool.value(item, *to);
                     if *to > 0 {
                         words.push(value.to_string());

@@ -97,7 +97,7 @@ pub const STALL_RECOVERY_PERIOD: Duration = Duration::from_secs(15);
 /// Number of times that a verdict or a leave message is sent to a member that does not acknowledge
 /// it.
 pub const MAX_RETRANSMITS: u32 = 12;
-/// Number of random members to which each member passes on a rumour that is new to it.
+/// Number of members to which each member passes on a rumour that is new to it.
 pub const RUMOUR_FANOUT: usize = 8;
 /// Maximum interval between two greetings to a server that does not answer.
 pub const MAX_GREETING_BACKOFF: Duration = Duration::from_secs(2);

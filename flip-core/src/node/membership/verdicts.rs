@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use rand::Rng;
 use rand::seq::SliceRandom;
 
 use crate::base::coverage::reached;
@@ -24,6 +25,10 @@ use crate::node::membership::Membership;
 use crate::node::membership::records::VerdictBroadcast;
 use crate::rules::view::Liveness;
 use crate::wire::message::{MemberId, Message, Verdict};
+
+/// How many receivers of a rumour are not random. With two, one lost datagram or one dead server
+/// does not break the ring.
+const RING_SUCCESSORS: usize = 2;
 
 impl Membership {
     /// Sends the newest verdict on `server` to another server, if there is one.
@@ -195,12 +200,10 @@ impl Membership {
     /// Gossips the newest verdict on `server` to a few non-voters. If this node is a voter, it also
     /// sends the verdict to every other voter.
     pub(crate) fn broadcast_verdict(&mut self, cx: &mut Ctx, server: usize) {
-        let (voters, mut rest): (Vec<_>, Vec<_>) =
+        let (voters, rest): (Vec<_>, Vec<_>) =
             self.up_others(cx).into_iter().partition(|other| cx.config.voters.binary_search(other).is_ok());
 
-        rest.shuffle(&mut cx.rng);
-        rest.truncate(limits::RUMOUR_FANOUT);
-        for other in rest {
+        for other in rumour_receivers(rest, cx.config.me, &mut cx.rng) {
             self.send_verdict(cx, other, server);
         }
 
@@ -244,6 +247,50 @@ impl Membership {
                 self.records.get_mut(server).verdict_broadcast = None;
                 cx.timers.cancel(NodeTimer::Verdict(server));
             }
+        }
+    }
+}
+
+/// Chooses the servers to which server `me` passes on a rumour, of `others` in ascending order.
+///
+/// Random choices alone would leave out one server in 3,000, which then has to wait for
+/// anti-entropy. So the servers that follow `me` are always chosen, and these form a ring.
+fn rumour_receivers(mut others: Vec<usize>, me: usize, rng: &mut impl Rng) -> Vec<usize> {
+    let (before, after) = others.split_at(others.partition_point(|other| *other < me));
+    let successors: Vec<_> = after.iter().chain(before).copied().take(RING_SUCCESSORS).collect();
+
+    others.shuffle(rng);
+    if others.len() > limits::RUMOUR_FANOUT {
+        others.sort_by_key(|other| !successors.contains(other));
+        others.truncate(limits::RUMOUR_FANOUT);
+    }
+    others
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use rand::SeedableRng;
+    use rand::rngs::StdRng;
+
+    use super::*;
+
+    #[test]
+    fn a_rumour_reaches_each_of_many_servers() {
+        const SERVERS: usize = 300;
+        let mut rng = StdRng::seed_from_u64(1);
+
+        // Random receivers alone fail in about one round of ten.
+        for first in 0..60 {
+            let (mut informed, mut senders) = (BTreeSet::from([first]), vec![first]);
+            while let Some(me) = senders.pop() {
+                let others = (0..SERVERS).filter(|other| *other != me).collect();
+                let receivers = rumour_receivers(others, me, &mut rng);
+                assert_eq!(receivers.len(), limits::RUMOUR_FANOUT);
+                senders.extend(receivers.into_iter().filter(|receiver| informed.insert(*receiver)));
+            }
+            assert_eq!(informed.len(), SERVERS, "of a rumour from server {first}");
         }
     }
 }

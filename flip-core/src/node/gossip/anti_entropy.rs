@@ -82,7 +82,7 @@ impl Gossip {
     /// facts) are not in the digest, so their versions follow in a message of their own.
     pub(crate) fn send_digest(&mut self, cx: &mut Ctx, members: &Membership, to: usize) {
         cx.send(to, &Message::Digest(self.digest(cx, members, to)));
-        self.send_script_versions(cx, to);
+        self.send_script_versions(cx, members, to);
     }
 
     /// Returns hashes of everything that this node knows, for another server.

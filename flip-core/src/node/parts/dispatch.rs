@@ -82,7 +82,7 @@ impl NodeParts {
             }
             Message::Marks(flags) => gossip.on_flags(cx, members, server, flags),
             Message::Told(facts) => gossip.on_script_facts(cx, members, facts),
-            Message::Heard(versions) => gossip.on_script_versions(cx, server, &versions),
+            Message::Heard(versions) => gossip.on_script_versions(cx, members, server, &versions),
             Message::Keys(keys) => gossip.on_keys(cx, members, server, keys),
             Message::Ring(ring) => gossip.on_ring(cx, members, server, ring),
 

@@ -3,7 +3,6 @@
 
 #![cfg(feature = "labs")]
 
-pub mod arp_bench;
 #[cfg(feature = "system-tests")]
 pub mod browser;
 pub mod busy;
@@ -12,13 +11,11 @@ pub mod edits_bench;
 pub mod failover;
 pub mod faults;
 pub mod flood;
-pub mod hooks_bench;
 pub mod keepalived;
 pub mod links;
 pub mod machine;
 pub mod matrix;
 pub mod membership_bench;
-pub mod moves_bench;
 pub mod postgres;
 pub mod processes;
 pub mod rest_bench;
@@ -28,7 +25,6 @@ pub mod sites;
 pub mod sites_bench;
 pub mod spread;
 pub mod takeover;
-pub mod trial_bench;
 pub mod vip_bench;
 
 pub use flip_lab::{cluster, lab, local, probe, until};

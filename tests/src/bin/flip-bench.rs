@@ -4,20 +4,16 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use flip_core::config::IsolationPolicy;
-use flip_tests::arp_bench;
 use flip_tests::catalog_bench;
 use flip_tests::cluster::flip_binary;
 use flip_tests::edits_bench;
 use flip_tests::failover::{self, Kind, What};
 use flip_tests::flood;
-use flip_tests::hooks_bench;
 use flip_tests::matrix::{self, Fault};
 use flip_tests::membership_bench;
-use flip_tests::moves_bench;
 use flip_tests::rest_bench;
 use flip_tests::services_bench;
 use flip_tests::sites_bench;
-use flip_tests::trial_bench;
 use flip_tests::vip_bench;
 
 /// Measures flip. Prints Markdown.
@@ -40,17 +36,9 @@ enum Command {
     Shards(Shards),
     /// Measures the effect of forged datagrams on a cluster on loopback.
     Flood(Flood),
-    /// Hooks a second, native and Lua; memory of scripts; whether scripts that spin delay a node's
-    /// loop.
-    Hooks(Hooks),
     /// How fast many addresses are answered again, what their renewal costs, and what a planned
     /// move loses, in the same lab.
     Vip(Vip),
-    /// How many ARP packets a server sends, with keepalived beside flip, in the same lab.
-    Arp(Arp),
-    /// The effect of planned moves on clients at work: connections that break, the longest wait and
-    /// the delay after a move, without and with `finish`, in the same lab.
-    Moves(Moves),
     /// How soon a global item answers again after the faults of its site, in the same lab.
     Sites(SitesArgs),
     /// Edits a second that a majority has on disk, the status of many items, a new server that gets
@@ -59,9 +47,6 @@ enum Command {
     /// Whether daemons with many items keep their leases through an edit and a scrape a second; on
     /// loopback.
     Edits(Edits),
-    /// flip in a trial beside keepalived: what it foretells of ten failures and what it then does,
-    /// what it costs, and its false alarms, in the same lab.
-    Trial(Trial),
     /// Processor time and wake-ups of daemons at rest, with keepalived beside flip, in the same lab.
     Rest(Rest),
     /// The outage of a database whose server loses power, with Pacemaker beside flip, in the same lab.
@@ -101,36 +86,6 @@ struct Rest {
     /// How often keepalived advertises, milliseconds.
     #[arg(long, default_value_t = 100)]
     advert: u64,
-}
-
-#[derive(Args)]
-struct Trial {
-    /// How often keepalived advertises, milliseconds.
-    #[arg(long, value_delimiter = ',', default_value = "1000,100")]
-    advert: Vec<u64>,
-    /// The profile of flip.
-    #[arg(long, default_value = "balanced")]
-    profile: String,
-    /// Seconds that a trial without failures is watched.
-    #[arg(long, default_value_t = 600)]
-    watched: u64,
-}
-
-#[derive(Args)]
-struct Arp {
-    /// How many addresses the host has that dies.
-    #[arg(long, value_delimiter = ',', default_value = "1,20,256")]
-    addresses: Vec<usize>,
-    /// Seconds that packets are counted when all is well.
-    #[arg(long, default_value_t = 120)]
-    span: u64,
-}
-
-#[derive(Args)]
-struct Moves {
-    /// How often the address moves.
-    #[arg(long, default_value_t = 20)]
-    moves: usize,
 }
 
 #[derive(Args)]
@@ -193,16 +148,6 @@ struct Vip {
     /// The profile of flip.
     #[arg(long, default_value = "fast")]
     profile: String,
-}
-
-#[derive(Args)]
-struct Hooks {
-    /// How often each rate is measured.
-    #[arg(long, default_value_t = 5)]
-    runs: usize,
-    /// Seconds that ticks are watched.
-    #[arg(long, default_value_t = 10)]
-    seconds: u64,
 }
 
 #[derive(Args)]
@@ -361,10 +306,6 @@ fn main() -> anyhow::Result<()> {
             };
             matrix::bench(&options, &flip_binary()?)
         }
-        Command::Hooks(args) => {
-            print!("{}", hooks_bench::run(args.runs.max(1), args.seconds)?);
-            Ok(())
-        }
         Command::Flood(args) => flood::bench(
             &flip_binary()?,
             flood::Options {
@@ -381,11 +322,7 @@ fn main() -> anyhow::Result<()> {
         Command::Edits(Edits { items, edits, profile }) => {
             edits_bench::run(&edits_bench::Options { items, edits, profile }, &flip_binary()?)
         }
-        Command::Arp(args) => {
-            arp_bench::run(&args.addresses, Duration::from_secs(args.span), &flip_binary()?)
-        }
         Command::Sites(args) => sites_bench::run(args.runs.max(1), args.loss, &flip_binary()?),
-        Command::Moves(args) => moves_bench::run(args.moves, &flip_binary()?),
         Command::Vip(args) => vip_bench::run(
             &vip_bench::Options {
                 runs: args.runs.max(1),
@@ -393,14 +330,6 @@ fn main() -> anyhow::Result<()> {
                 renewed: args.renewed,
                 span: Duration::from_secs(args.span),
                 profile: args.profile,
-            },
-            &flip_binary()?,
-        ),
-        Command::Trial(args) => trial_bench::run(
-            &trial_bench::Options {
-                adverts: args.advert.into_iter().map(Duration::from_millis).collect(),
-                profile: args.profile,
-                watched: Duration::from_secs(args.watched),
             },
             &flip_binary()?,
         ),

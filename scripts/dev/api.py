@@ -4,12 +4,15 @@ Run it by scripts/dev/api. A list has one line for each thing that a program may
 
     KIND PATH[: DETAIL]
 
-An item is listed under its shortest importable path, and has a `use` line for each other one.
+An item is listed under its shortest documented path, and has a `use` line for each other one.
 Before two lists are compared, the released paths are replaced by the present names of the items
 that they import now. So an item may be moved or renamed if its old paths are re-exported.
 
 A type whose parameters all have defaults is listed with these defaults, as a program names it. So
 a released type may get such a parameter.
+
+Only the documented API is promised. So a new list leaves out what is `doc(hidden)`, unless the list
+of the last release has it.
 """
 
 from __future__ import annotations
@@ -70,6 +73,8 @@ class Api:
 
     version: str
     entries: set[Entry] = field(default_factory=set)
+    # The paths that the documentation does not show. A list does not record them.
+    hidden: set[str] = field(default_factory=set)
 
     def write(self) -> str:
         """Returns the text of the list. The plain traits of a type share one line."""
@@ -107,6 +112,15 @@ class Item:
     id: int
 
 
+class Export(NamedTuple):
+    """A public name of a module."""
+
+    name: str
+    # An item, or the name of a foreign one.
+    target: Item | str
+    is_hidden: bool
+
+
 def variant_of(value: Json | str) -> tuple[str, Any]:
     """Returns the tag and the content of an enum as serde writes it."""
     return (value, None) if isinstance(value, str) else next(iter(value.items()))
@@ -140,10 +154,12 @@ class Crates:
         }
         self.paths: dict[Item, list[str]] = {}
         self.foreign: set[Entry] = set()
+        self.documented: set[str] = set(self.docs)
         for crate, doc in self.docs.items():
             self.walk(crate, Item(crate, doc["root"]), ())
         for item, paths in self.paths.items():
             paths.sort(key=lambda path: (path.split("::")[0] != item.crate, path.count("::"), path))
+            paths.sort(key=lambda path: path not in self.documented)
 
     def json(self, item: Item) -> Json:
         found: Json = self.docs[item.crate]["index"][str(item.id)]
@@ -160,34 +176,39 @@ class Crates:
         summary = doc["paths"].get(str(number))
         return self.defined.get((summary["kind"], *summary["path"])) if summary else None
 
-    def exports(self, module: Item, globbed: tuple[Item, ...] = ()) -> Iterator[tuple[str, Item | str]]:
-        """Yields the public names of a module, each with its item or the name of a foreign one."""
+    def is_hidden(self, item: Item) -> bool:
+        return {"other": "#[doc(hidden)]"} in self.json(item)["attrs"]
+
+    def exports(self, module: Item, globbed: tuple[Item, ...] = ()) -> Iterator[Export]:
+        """Yields the public names of a module."""
         kind, inner = self.inner(module)
         for number in inner["variants" if kind == "enum" else "items"]:
             child = Item(module.crate, number)
             kind, use = self.inner(child)
             if kind == "impl" or self.json(child)["visibility"] not in ("public", "default"):
                 continue
+            is_hidden = self.is_hidden(child)
             if kind != "use":
-                yield self.json(child)["name"], child
+                yield Export(self.json(child)["name"], child, is_hidden)
                 continue
             target = self.find(module.crate, use["id"])
             if target is None:
-                yield (
-                    "*" if use["is_glob"] else use["name"],
-                    self.foreign_name(module.crate, use["id"], use["source"]),
-                )
+                name = "*" if use["is_glob"] else use["name"]
+                yield Export(name, self.foreign_name(module.crate, use["id"], use["source"]), is_hidden)
             elif not use["is_glob"]:
-                yield use["name"], target
+                yield Export(use["name"], target, is_hidden or self.is_hidden(target))
             elif target not in globbed:
-                yield from self.exports(target, (*globbed, module))
+                for export in self.exports(target, (*globbed, module)):
+                    yield export._replace(is_hidden=is_hidden or export.is_hidden)
 
     def walk(self, path: str, item: Item, parents: tuple[Item, ...]) -> None:
         if path not in self.paths.setdefault(item, []):
             self.paths[item].append(path)
         if self.inner(item)[0] != "module" or item in parents:
             return
-        for name, child in self.exports(item):
+        for name, child, is_hidden in self.exports(item):
+            if path in self.documented and not is_hidden:
+                self.documented.add(f"{path}::{name}")
             if isinstance(child, str):
                 self.foreign.add(Entry(f"{path}::{name}", "use", child))
             else:
@@ -439,10 +460,12 @@ class Lister:
         self.crates = crates
         self.may_grow = crates.returned_by(may_grow)
         self.used: set[Item] = set(crates.paths)
+        paths = {path for paths in crates.paths.values() for path in paths}
+        self.hidden = (paths | {entry.path for entry in crates.foreign}) - crates.documented
 
     def api(self) -> Api:
         first = next(iter(self.crates.docs.values()))
-        api = Api(first["crate_version"] or "", set(self.crates.foreign))
+        api = Api(first["crate_version"] or "", set(self.crates.foreign), self.hidden)
         done: set[Item] = set()
         while todo := self.used - done:
             done |= todo
@@ -555,10 +578,12 @@ class Lister:
         if inner["trait"] is None:
             context = "" if subject == path else f" in impl{parameters} {subject}{bounds}"
             for member in members:
-                if self.crates.json(member)["visibility"] == "public":
-                    yield from self.value(
-                        f"{path}::{self.crates.json(member)['name']}", member, printer, context
-                    )
+                if self.crates.json(member)["visibility"] != "public":
+                    continue
+                name = f"{path}::{self.crates.json(member)['name']}"
+                if self.crates.is_hidden(item) or self.crates.is_hidden(member):
+                    self.hidden.add(name)
+                yield from self.value(name, member, printer, context)
             return
         if inner["trait"]["path"].split("::")[-1] in UNSTABLE_TRAITS:
             return
@@ -611,6 +636,33 @@ def comparable(entry: Entry) -> Entry:
     detail = BOUNDS.sub(lambda bounds: " + ".join(sorted(bounds[0].split(" + "))), entry.detail)
     head, where, bounds = detail.partition(" where ")
     return entry._replace(detail=head + where + ", ".join(sorted(bounds.split(", "))))
+
+
+def is_about(entry: Entry, paths: set[str]) -> bool:
+    """Returns whether an entry describes one of `paths` or a member of it. An impl describes all that it names."""
+    subjects = PATH.findall(str(entry)) if entry.kind in ("impl", "traits") else [entry.path]
+    prefixes = (subject.rsplit("::", cut)[0] for subject in subjects for cut in range(subject.count("::")))
+    return not paths.isdisjoint(prefixes)
+
+
+def promised(released: Api, present: Api) -> Api:
+    """Returns the entries that the next release promises: the documented and the released ones."""
+    names = present_names(present)
+    released_entries = {comparable(renamed(entry, names)) for entry in released.entries}
+    released_paths = {entry.path for entry in released.entries}
+
+    def is_released(entry: Entry) -> bool:
+        return entry.path in released_paths if entry.kind == "use" else comparable(entry) in released_entries
+
+    # A type without a path is hidden until an entry that is kept hands it out.
+    pathless = {entry.path for entry in present.entries if entry.kind in TYPE_KINDS and "::_::" in entry.path}
+    while True:
+        hidden = present.hidden | pathless
+        kept = {entry for entry in present.entries if not is_about(entry, hidden)}
+        handed_out = pathless & {path for entry in kept for path in PATH.findall(entry.detail)}
+        if not handed_out:
+            return Api(present.version, kept | set(filter(is_released, present.entries)))
+        pathless -= handed_out
 
 
 def breaks(released: Api, present: Api) -> list[str]:
@@ -709,27 +761,27 @@ def main() -> int:
     if FEATURES in os.environ:
         return stand_in_for_rustdoc(sys.argv[1:])
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument(
-        "released", type=Path, nargs="?", help="a list to compare with; without it, print the list"
-    )
-    released: Path | None = parser.parse_args().released
+    parser.add_argument("released", type=Path, help="the list of the last release")
+    parser.add_argument("--list", action="store_true", help="print the list for the next release")
+    arguments = parser.parse_args()
+    released: Path = arguments.released
     try:
+        last = Api.read(released.read_text())
         with tempfile.TemporaryDirectory() as folder:
             present = list_api(document(Path(folder)))
-        if released is None:
-            sys.stdout.write(present.write())
-            return 0
-        promised = Api.read(released.read_text())
     except (Failure, OSError, subprocess.CalledProcessError) as error:
         print(f"error: {error}", file=sys.stderr)
         return 2
-    if found := breaks(promised, present):
+    if arguments.list:
+        sys.stdout.write(promised(last, present).write())
+        return 0
+    if found := breaks(last, present):
         print(*found, sep="\n")
         print(
             f'error: this breaks the API of {released}; see "What was released" in docs/internals/contributing.md'
         )
         return 1
-    print(f"all {len(promised.entries)} entries of {released} hold")
+    print(f"all {len(last.entries)} entries of {released} hold")
     return 0
 
 

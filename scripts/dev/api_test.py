@@ -96,6 +96,24 @@ class Comparison(unittest.TestCase):
         internal = "pub mod internal { pub enum Step { One } } pub fn take(step: internal::Step) {}"
         self.assertEqual(list_api(CORE + internal, "1.0.0").entries, list_api(CORE, "1.0.0").entries)
 
+    def test_a_new_list_has_no_new_hidden_item(self) -> None:
+        hidden = """
+            #[doc(hidden)] pub fn helper() -> private::Secret { loop {} }
+            #[doc(hidden)] pub mod tools { pub struct Tool; }
+            #[doc(hidden)] pub use node::Node as Machine;
+            mod private { pub struct Secret; }
+            impl node::Node { #[doc(hidden)] pub fn peek(&self) {} }
+            impl From<tools::Tool> for node::Node { fn from(_: tools::Tool) -> Self { loop {} } }
+        """
+        listed = api.promised(self.released, list_api(CORE + hidden, "1.0.1"))
+        self.assertEqual(listed.entries, self.released.entries)
+
+    def test_a_new_list_has_what_is_documented_or_was_released(self) -> None:
+        moved = CORE.replace("pub fn version", "#[doc(hidden)] pub use release as version; pub fn release")
+        added = "pub fn open() -> private::Handle { loop {} } mod private { pub struct Handle; }"
+        present = list_api(moved + added, "1.0.1")
+        self.assertEqual(api.promised(self.released, present).entries, present.entries)
+
     def test_another_type_is_a_break(self) -> None:
         edits = {"[u16; 1] = [1]": "[u16; 2] = [1, 2]", "live: usize": "live: u32", "-> u32": "-> u64"}
         expected = [

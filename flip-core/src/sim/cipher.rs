@@ -2,8 +2,8 @@
 //! time of a simulation. Like the cipher, the checksum refuses a damaged datagram. It does not
 //! withstand somebody who sets out to break it, but no simulated attacker does.
 //!
-//! Only the harness and the unit tests compile it, and only a simulation or a network of test nodes
-//! selects it. One seed in forty keeps the real cipher, and so do the tests of the wire.
+//! Only the feature `sweeps` and the unit tests compile it, and only a simulation or a network of
+//! test nodes selects it. One seed in forty keeps the real cipher, and so do the tests of the wire.
 
 use std::cell::Cell;
 

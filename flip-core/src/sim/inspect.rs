@@ -7,7 +7,6 @@ use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::node::Node;
-use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::table::ItemTable;
 use crate::node::parts::NodeParts;
@@ -120,56 +119,6 @@ impl Node {
     /// Also supports the next wire version, as a node of the next release will.
     pub fn speak_next_version(&mut self) {
         self.parts.base.cx.channel.seals.speak(crate::wire::seal::NEXT_WIRE_VERSION);
-    }
-}
-
-impl Items {
-    /// Asserts that `flip plan` places the items as this node has just done. A plan ignores items
-    /// that a host has outside of flip, so systems with such items are skipped.
-    #[cfg(any(test, feature = "harness"))]
-    pub(crate) fn compare_with_plan(&self, base: &LowerLayers) {
-        if base.cx.config.item_count() > 300 {
-            return;
-        }
-        let planned =
-            crate::placement::plan::place_all(&base.cx.config, &self.cluster_state(base, base.cx.now));
-        let host_owners = self.host_item_owners(base);
-        for (system, planned) in planned.into_iter().enumerate() {
-            let spec = &base.cx.config.systems[system];
-            let is_host_owned = |item: &crate::config::ModelItem| host_owners.has(item.id);
-            if spec.trial || !spec.items.iter().any(is_host_owned) {
-                let placed = self.table.placement(system).to_vec();
-                assert_eq!(placed, planned, "flip plan disagrees on {}", spec.name);
-            }
-        }
-    }
-
-    /// Asserts that the items which a sweep may leave out after a new placement are at rest.
-    #[cfg(any(test, feature = "harness"))]
-    pub(crate) fn check_items_at_rest(&self, base: &LowerLayers) {
-        use crate::node::items::next::ItemDemand;
-
-        if base.cx.config.item_count() > 300 || self.table.queue.has_full_sweep_ahead() {
-            return;
-        }
-
-        for at in base.cx.item_refs().filter(|at| !self.is_monitored(base, at.system)) {
-            if self.table.unsettled.contains(&at) || self.table.queue.is_scheduled(at) {
-                continue;
-            }
-
-            // A timer gives an item its step if time alone has changed the demand.
-            let demand = self.demand(base, at);
-            let is_by_time = matches!(demand, ItemDemand::LeaseExpired | ItemDemand::OwnAddressLost)
-                || self.is_stranded_by_skew(base, at);
-            let is_idle_elsewhere = self.table.is_idle_in_standby(at) && !self.is_assigned_here(base, at);
-            assert!(
-                is_by_time || is_idle_elsewhere || self.is_at_rest(base, at, demand),
-                "{} is {:?} with the demand {demand:?}, and would get no step",
-                base.cx.config.item_at(at).name,
-                self.local_state(at),
-            );
-        }
     }
 }
 

@@ -107,8 +107,8 @@ pub(super) fn play(
     catalogs: Option<SimCatalogs>,
     timeline: bool,
 ) -> SimOutcome {
-    #[cfg(feature = "harness")]
-    super::cipher::choose(!case.plan.cipher);
+    #[cfg(feature = "sweeps")]
+    super::prepare_thread(!case.plan.cipher);
     let servers = config.servers.len();
     let configs: Vec<_> = (0..servers).map(|me| Config { me, ..config.clone() }).collect();
     let us = Duration::from_micros;

@@ -27,8 +27,8 @@ impl SteadyCluster {
 
     /// The same with other timings than those of the plan's profile.
     pub(super) fn with_timing(plan: &SimPlan, timing: &Timing, seed: u64) -> Self {
-        #[cfg(feature = "harness")]
-        super::cipher::choose(!plan.cipher);
+        #[cfg(feature = "sweeps")]
+        super::prepare_thread(!plan.cipher);
         let config = Config { timing: timing.clone(), ..plan.config(0) };
         let servers = config.servers.len();
         let configs: Vec<_> = (0..servers).map(|me| Config { me, ..config.clone() }).collect();

@@ -213,7 +213,6 @@ mod tests {
     /// The released format of a frame: it must open, and be reproduced byte for byte, as long as
     /// version 1 is in use.
     #[test]
-    #[cfg(not(feature = "harness"))]
     fn the_first_version_stays_as_it_is() {
         let frame = seal(&ClusterKey([7; 32]), "flip", JoinDirection::Question, &question(), [3; 24]);
         let hex: String = frame.iter().map(|byte| format!("{byte:02x}")).collect();

@@ -31,9 +31,9 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-#[cfg(not(any(test, feature = "harness")))]
+#[cfg(not(any(test, feature = "sweeps")))]
 use chacha20poly1305::XChaCha20Poly1305;
-#[cfg(not(any(test, feature = "harness")))]
+#[cfg(not(any(test, feature = "sweeps")))]
 use chacha20poly1305::aead::{AeadInOut, KeyInit};
 use chacha20poly1305::{Tag, XNonce};
 
@@ -44,7 +44,7 @@ use crate::base::event::Refusal;
 use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::config::{ClusterKey, Model};
-#[cfg(any(test, feature = "harness"))]
+#[cfg(any(test, feature = "sweeps"))]
 use crate::sim::cipher::SimCipher as XChaCha20Poly1305;
 
 /// The wire version that this release supports.
@@ -388,7 +388,7 @@ impl HeaderMac {
         let mut rest = *aad;
         rest[HEADER_MAC_RANGE].fill(0);
         // A simulation may replace the hash with a cheaper checksum.
-        #[cfg(any(test, feature = "harness"))]
+        #[cfg(any(test, feature = "sweeps"))]
         if let Some(mac) = crate::sim::cipher::mark(&self.0, &rest) {
             return mac;
         }

@@ -54,7 +54,7 @@ impl Observer<'_> {
     }
 
     /// Checks that a snapshot says the same of each item as an examination of the item does.
-    #[cfg(any(test, feature = "harness"))]
+    #[cfg(any(test, feature = "sweeps"))]
     pub(crate) fn check_items_of(&self, status: &Status, now: Time) {
         for (at, item) in self.base.cx.item_refs().zip(&status.items) {
             assert_eq!(*item, self.item_status(at, now), "the item differs from the first of its class");

@@ -59,7 +59,7 @@ impl Items {
         self.table.schedule_unsettled();
         self.schedule_stay_check(base);
         self.update_pass_history(base);
-        #[cfg(any(test, feature = "harness"))]
+        #[cfg(any(test, feature = "sweeps"))]
         self.compare_with_plan(base);
     }
 

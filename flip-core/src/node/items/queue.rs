@@ -99,7 +99,7 @@ impl Items {
     pub(crate) fn step_due_items(&mut self, base: &mut LowerLayers) {
         if self.table.queue.is_due(base.cx.config.item_count()) {
             if let Some(sweep) = self.table.queue.due_sweep() {
-                #[cfg(any(test, feature = "harness"))]
+                #[cfg(any(test, feature = "sweeps"))]
                 self.check_items_at_rest(base);
                 let items = self.items_to_sweep(base, sweep);
                 self.table.queue.begin_sweep(items, base.members.overload_factor(&base.cx));
@@ -228,12 +228,12 @@ impl StepQueue {
         self.due.insert(at);
     }
 
-    #[cfg(any(test, feature = "harness"))]
+    #[cfg(any(test, feature = "sweeps"))]
     pub(crate) fn has_full_sweep_ahead(&self) -> bool {
         self.requested_sweep == Some(Sweep::All)
     }
 
-    #[cfg(any(test, feature = "harness"))]
+    #[cfg(any(test, feature = "sweeps"))]
     pub(crate) fn is_scheduled(&self, at: ItemRef) -> bool {
         self.due.contains(&at) || self.sweep_remaining.contains(&at)
     }

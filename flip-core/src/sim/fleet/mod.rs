@@ -194,8 +194,8 @@ enum RunEvent {
 
 impl Fleet {
     pub(super) fn new(seed: u64, with_timeline: bool) -> Self {
-        #[cfg(feature = "harness")]
-        super::cipher::choose(true);
+        #[cfg(feature = "sweeps")]
+        super::prepare_thread(true);
         Self {
             rng: StdRng::seed_from_u64(seed),
             now: BEGINNING,

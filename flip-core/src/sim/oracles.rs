@@ -1,0 +1,78 @@
+//! Checks that compare the node's shortcuts with the slow way to the same result.
+//!
+//! A daemon of the system tests has this code too, because it shares its build with the simulator.
+//! So only a simulation switches the checks on. In the core's unit tests they are always on.
+
+use std::cell::Cell;
+
+use crate::config::ModelItem;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::node::items::next::ItemDemand;
+
+use crate::placement::plan::place_all;
+
+/// With more items, a pass over all of them at each step would take too long.
+const MAX_ITEMS: usize = 300;
+
+thread_local! {
+    static ENABLED: Cell<bool> = const { Cell::new(cfg!(test)) };
+}
+
+/// Switches the checks on for the nodes of this thread.
+#[cfg(feature = "sweeps")]
+pub(super) fn enable() {
+    ENABLED.set(true);
+}
+
+pub(crate) fn are_enabled() -> bool {
+    ENABLED.get()
+}
+
+impl Items {
+    /// Asserts that `flip plan` places the items as this node has just done. A plan ignores items
+    /// that a host has outside of flip, so systems with such items are skipped.
+    pub(crate) fn compare_with_plan(&self, base: &LowerLayers) {
+        if !are_enabled() || base.cx.config.item_count() > MAX_ITEMS {
+            return;
+        }
+        let planned = place_all(&base.cx.config, &self.cluster_state(base, base.cx.now));
+        let host_owners = self.host_item_owners(base);
+        for (system, planned) in planned.into_iter().enumerate() {
+            let spec = &base.cx.config.systems[system];
+            let is_host_owned = |item: &ModelItem| host_owners.has(item.id);
+            if spec.trial || !spec.items.iter().any(is_host_owned) {
+                let placed = self.table.placement(system).to_vec();
+                assert_eq!(placed, planned, "flip plan disagrees on {}", spec.name);
+            }
+        }
+    }
+
+    /// Asserts that the items which a sweep may leave out after a new placement are at rest.
+    pub(crate) fn check_items_at_rest(&self, base: &LowerLayers) {
+        if !are_enabled()
+            || base.cx.config.item_count() > MAX_ITEMS
+            || self.table.queue.has_full_sweep_ahead()
+        {
+            return;
+        }
+
+        for at in base.cx.item_refs().filter(|at| !self.is_monitored(base, at.system)) {
+            if self.table.unsettled.contains(&at) || self.table.queue.is_scheduled(at) {
+                continue;
+            }
+
+            // A timer gives an item its step if time alone has changed the demand.
+            let demand = self.demand(base, at);
+            let is_by_time = matches!(demand, ItemDemand::LeaseExpired | ItemDemand::OwnAddressLost)
+                || self.is_stranded_by_skew(base, at);
+            let is_idle_elsewhere = self.table.is_idle_in_standby(at) && !self.is_assigned_here(base, at);
+            assert!(
+                is_by_time || is_idle_elsewhere || self.is_at_rest(base, at, demand),
+                "{} is {:?} with the demand {demand:?}, and would get no step",
+                base.cx.config.item_at(at).name,
+                self.local_state(at),
+            );
+        }
+    }
+}

@@ -2,12 +2,12 @@
 
 use std::fmt::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
 
 use flip_core::sim::planted::{Bug, plant};
 use flip_core::sim::{AdminCase, AdminOutcome, AdminTally};
+
+use crate::seeds::Seeds;
 
 /// Runs a case. A panic is a broken promise.
 pub(crate) fn attempt(case: &AdminCase) -> Result<AdminOutcome, String> {
@@ -17,35 +17,15 @@ pub(crate) fn attempt(case: &AdminCase) -> Result<AdminOutcome, String> {
     })
 }
 
-/// Runs the cases from this seed on: `seeds` of them, or as many as `time` allows.
+/// Runs the cases of these seeds.
 #[must_use]
-pub fn mended(
-    from: u64,
-    seeds: Option<u64>,
-    time: Option<Duration>,
-    jobs: usize,
-    bug: Option<Bug>,
-) -> AdminTally {
-    let begun = Instant::now();
-    let (next, stop) = (AtomicU64::new(from), AtomicBool::new(false));
+pub fn mended(seeds: &Seeds, bug: Option<Bug>) -> AdminTally {
     let all = Mutex::new(AdminTally::default());
-    std::thread::scope(|scope| {
-        for _ in 0..jobs.max(1) {
-            scope.spawn(|| {
-                plant(bug);
-                while !stop.load(Ordering::Relaxed) {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    let is_over = seeds.is_some_and(|seeds| seed >= from + seeds)
-                        || time.is_some_and(|time| begun.elapsed() >= time);
-                    if is_over {
-                        stop.store(true, Ordering::Relaxed);
-                        return;
-                    }
-                    let outcome = attempt(&AdminCase::draw(seed));
-                    all.lock().unwrap_or_else(PoisonError::into_inner).add(seed, outcome);
-                }
-            });
-        }
+    seeds.run_while(|seed| {
+        plant(bug);
+        let outcome = attempt(&AdminCase::draw(seed));
+        all.lock().unwrap_or_else(PoisonError::into_inner).add(seed, outcome);
+        true
     });
     all.into_inner().unwrap_or_else(PoisonError::into_inner)
 }

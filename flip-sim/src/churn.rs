@@ -2,9 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use flip_core::sim::planted::ChurnBug;
@@ -12,48 +9,10 @@ use flip_core::sim::{ChurnCase, ChurnOutcome};
 
 use crate::attempt::catch_panic;
 use crate::excuses::Excuses;
+use crate::seeds::Seeds;
 
 /// How many seeds are listed for each broken promise.
 const MAX_LISTED_SEEDS: usize = 12;
-
-/// The results of a sweep.
-#[derive(Debug, Default)]
-pub struct ChurnSummary {
-    seeds: u64,
-    sets: usize,
-    lost_disks: usize,
-    longest_gap: Duration,
-    excuses: Excuses,
-    /// By promise, the seeds that broke it and what was seen.
-    failures: BTreeMap<&'static str, BTreeMap<u64, String>>,
-}
-
-impl ChurnSummary {
-    /// Returns the number of seeds that failed.
-    #[must_use]
-    pub fn failed(&self) -> usize {
-        self.failures.values().map(BTreeMap::len).sum()
-    }
-
-    /// Returns the failures, and a last line with the totals.
-    #[must_use]
-    pub fn text(&self) -> String {
-        let mut text = String::new();
-        for (promise, seeds) in &self.failures {
-            let _ = writeln!(text, "FAILED {promise} in {} seeds", seeds.len());
-            for (seed, what) in seeds.iter().take(MAX_LISTED_SEEDS) {
-                let _ = writeln!(text, "  --seed {seed}: {what}");
-            }
-        }
-        let Self { seeds, sets, lost_disks, excuses, .. } = self;
-        let (failed, gap) = (self.failed(), self.longest_gap.as_millis());
-        let verdict = if failed == 0 { "ok" } else { "FAILED" };
-        format!(
-            "{text}{excuses}{verdict}: {seeds} seeds, {failed} failed, {sets} voter sets, {lost_disks} lost disks, longest \
-             gap of a replacement {gap} ms"
-        )
-    }
-}
 
 fn draw(seed: u64, legacy: bool) -> ChurnCase {
     let case = ChurnCase::draw(seed);
@@ -71,26 +30,44 @@ fn attempt(case: &ChurnCase, with_timeline: bool) -> (ChurnOutcome, Option<(&'st
     }
 }
 
-/// Runs the cases of these seeds; with `legacy`, under rule R9.
-pub fn sweep_churn(seeds: Range<u64>, jobs: usize, legacy: bool) -> ChurnSummary {
-    let (next, all) = (AtomicU64::new(seeds.start), Mutex::new(ChurnSummary::default()));
-    let work = || {
-        let next_seed = || Some(next.fetch_add(1, Ordering::Relaxed)).filter(|seed| seeds.contains(seed));
-        while let Some(seed) = next_seed() {
-            let (outcome, broken) = attempt(&draw(seed, legacy), false);
-            let mut all = all.lock().unwrap_or_else(PoisonError::into_inner);
-            all.seeds += 1;
-            all.sets += outcome.sets;
-            all.lost_disks += outcome.lost_disks;
-            all.longest_gap = all.longest_gap.max(outcome.longest_gap);
-            outcome.excuses.iter().for_each(|by| all.excuses.add(by, Duration::ZERO));
-            if let Some((promise, what)) = broken {
-                all.failures.entry(promise).or_default().insert(seed, what);
-            }
+/// Runs the cases of these seeds; with `legacy`, under rule R9. Returns a report, and whether all
+/// promises held.
+#[must_use]
+pub fn sweep_churn(seeds: &Seeds, legacy: bool) -> (String, bool) {
+    let outcomes = seeds.run(|seed| attempt(&draw(seed, legacy), false));
+
+    let mut excuses = Excuses::default();
+    let mut longest_gap = Duration::ZERO;
+    let mut failures: BTreeMap<&str, Vec<(u64, &str)>> = BTreeMap::new();
+    for (&seed, (outcome, broken)) in &outcomes.by_seed {
+        outcome.excuses.iter().for_each(|by| excuses.add(by, Duration::ZERO));
+        longest_gap = longest_gap.max(outcome.longest_gap);
+        if let Some((promise, what)) = broken {
+            failures.entry(promise).or_default().push((seed, what));
         }
-    };
-    std::thread::scope(|scope| (0..jobs.max(1)).for_each(|_| drop(scope.spawn(work))));
-    all.into_inner().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    let mut text = String::new();
+    for (promise, seeds) in &failures {
+        let _ = writeln!(text, "FAILED {promise} in {} seeds", seeds.len());
+        for (seed, what) in seeds.iter().take(MAX_LISTED_SEEDS) {
+            let _ = writeln!(text, "  --seed {seed}: {what}");
+        }
+    }
+
+    // A sweep of no seeds proves nothing.
+    let failed: usize = failures.values().map(Vec::len).sum();
+    let fine = !outcomes.by_seed.is_empty() && failed == 0;
+    let verdict = if fine { "ok" } else { "FAILED" };
+    let sets = outcomes.sum(|(outcome, _)| outcome.sets);
+    let lost_disks = outcomes.sum(|(outcome, _)| outcome.lost_disks);
+    let _ = write!(
+        text,
+        "{excuses}{verdict}: {outcomes}, {failed} failed, {sets} voter sets, {lost_disks} lost disks, longest gap of a \
+         replacement {} ms",
+        longest_gap.as_millis()
+    );
+    (text, fine)
 }
 
 /// Returns the timeline of one seed, with the steps that its failure needs, and whether all

@@ -4,7 +4,11 @@
 use std::path::PathBuf;
 
 use anyhow::Context;
-use flip_core::sim::SimCase;
+use flip_core::sim::planted::{Bug, plant};
+use flip_core::sim::{SimCase, SimProtocol};
+
+use crate::failure::Failure;
+use crate::figures::side_by_side;
 
 /// One file of the corpus.
 pub struct Entry {
@@ -36,4 +40,20 @@ pub fn corpus() -> anyhow::Result<Vec<Entry>> {
     }
     entries.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(entries)
+}
+
+/// Runs the cases on `jobs` threads, perhaps with a planted bug, and returns those that fail.
+#[must_use]
+pub fn failures_in(
+    corpus: &[Entry],
+    protocol: SimProtocol,
+    bug: Option<Bug>,
+    jobs: usize,
+) -> Vec<(&Entry, Failure)> {
+    let failures = side_by_side(corpus.len() as u64, jobs, |at| {
+        let entry = &corpus[usize::try_from(at).ok()?];
+        plant(bug);
+        Some((entry, Failure::of(protocol, &entry.case)?))
+    });
+    failures.into_iter().flatten().collect()
 }

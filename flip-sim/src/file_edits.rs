@@ -1,13 +1,11 @@
 //! Sweeps in which an admin edits config files.
 
 use std::fmt::Write;
-use std::ops::Range;
 
 use flip_core::sim::{FileEditOutcome, TypoCount, run_file_edits_counting_typos};
 
 use crate::attempt::catch_panic;
-use crate::figures::side_by_side;
-use crate::seeds::{list_failures, replay_report};
+use crate::seeds::{Seeds, replay_report};
 
 /// Runs a seed. A panic counts as a failure.
 fn attempt(seed: u64, with_timeline: bool) -> (FileEditOutcome, TypoCount) {
@@ -18,15 +16,13 @@ fn attempt(seed: u64, with_timeline: bool) -> (FileEditOutcome, TypoCount) {
 
 /// Runs these seeds. Returns a report, and whether each cluster ran what was asked for.
 #[must_use]
-pub fn sweep_file_edits(seeds: Range<u64>, jobs: usize) -> (String, bool) {
-    let count = seeds.end - seeds.start;
-    let (outcomes, typos): (Vec<_>, Vec<_>) =
-        side_by_side(count, jobs, |n| attempt(seeds.start + n, false)).into_iter().unzip();
-    let comparisons: usize = outcomes.iter().map(|outcome| outcome.comparisons).sum();
-    let refused_typos: usize = typos.iter().map(|typos| typos.refused).sum();
-    let typos: usize = typos.iter().map(|typos| typos.made).sum();
-    let refused = outcomes.iter().filter(|outcome| outcome.refusals > 0).count();
-    let (mut text, failed) = list_failures(seeds, outcomes.into_iter().map(|outcome| outcome.failure));
+pub fn sweep_file_edits(seeds: &Seeds) -> (String, bool) {
+    let outcomes = seeds.run(|seed| attempt(seed, false));
+    let comparisons = outcomes.sum(|(outcome, _)| outcome.comparisons);
+    let refused_typos = outcomes.sum(|(_, typos)| typos.refused);
+    let typos = outcomes.sum(|(_, typos)| typos.made);
+    let refused = outcomes.sum(|(outcome, _)| usize::from(outcome.refusals > 0));
+    let (mut text, failed) = outcomes.list_failures(|(outcome, _)| outcome.failure.as_deref());
 
     let _ =
         writeln!(text, "excused in {refused} seeds: a file came again or out of order, and needed --replace");
@@ -34,7 +30,7 @@ pub fn sweep_file_edits(seeds: Range<u64>, jobs: usize) -> (String, bool) {
     let verdict = if failed == 0 { "ok" } else { "FAILED" };
     let _ = write!(
         text,
-        "{verdict}: {count} seeds, {comparisons} comparisons, {typos} typos ({refused_typos} refused), {failed} failed"
+        "{verdict}: {outcomes}, {comparisons} comparisons, {typos} typos ({refused_typos} refused), {failed} failed"
     );
     (text, failed == 0)
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::ops::Range;
 use std::time::Duration;
 
 use flip_core::Time;
@@ -10,7 +9,7 @@ use flip_core::sim::{Disruption, OrchestratorCase, OrchestratorOutcome, Violatio
 
 use crate::attempt::catch_panic;
 use crate::excuses::Excuses;
-use crate::figures::side_by_side;
+use crate::seeds::Seeds;
 
 /// How many seeds are listed for each combination of broken promises.
 const MAX_LISTED_SEEDS: usize = 12;
@@ -32,14 +31,12 @@ fn broken_promises(outcome: &OrchestratorOutcome) -> Vec<&'static str> {
 
 /// Runs the cases of these seeds. Returns a report, and whether all promises held.
 #[must_use]
-pub fn sweep_orchestrator(seeds: Range<u64>, jobs: usize, left_out: &[Disruption]) -> (String, bool) {
-    let count = seeds.end - seeds.start;
-    let outcomes =
-        side_by_side(count, jobs, |n| attempt(&OrchestratorCase::draw(seeds.start + n, left_out), false));
+pub fn sweep_orchestrator(seeds: &Seeds, left_out: &[Disruption]) -> (String, bool) {
+    let outcomes = seeds.run(|seed| attempt(&OrchestratorCase::draw(seed, left_out), false));
 
     let mut excuses = Excuses::default();
     let mut failures: BTreeMap<Vec<&str>, Vec<(u64, &str)>> = BTreeMap::new();
-    for (seed, outcome) in seeds.zip(&outcomes) {
+    for (&seed, outcome) in &outcomes.by_seed {
         outcome.excuses.iter().for_each(|by| excuses.add(by, Duration::ZERO));
         if let Some(first) = outcome.violations.first() {
             failures.entry(broken_promises(outcome)).or_default().push((seed, &first.what));
@@ -59,9 +56,9 @@ pub fn sweep_orchestrator(seeds: Range<u64>, jobs: usize, left_out: &[Disruption
 
     // A sweep of no seeds proves nothing.
     let failed: usize = failures.values().map(Vec::len).sum();
-    let fine = count > 0 && failed == 0;
+    let fine = !outcomes.by_seed.is_empty() && failed == 0;
     let verdict = if fine { "ok" } else { "FAILED" };
-    (format!("{text}{excuses}{verdict}: {count} seeds, {failed} failed"), fine)
+    (format!("{text}{excuses}{verdict}: {outcomes}, {failed} failed"), fine)
 }
 
 /// Returns the timeline of one seed, with the steps that its failure needs, and whether all

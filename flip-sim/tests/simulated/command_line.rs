@@ -33,6 +33,15 @@ fn a_sweep_of_no_seeds_fails() {
 }
 
 #[test]
+fn every_mode_sweeps_for_a_time_and_prints_its_first_seed() {
+    for mode in ["agreement", "admin", "churn", "orchestrator", "survival", "files", "story"] {
+        let output = flip_sim(&format!("--{mode} --no-corpus --hours 0.00005 --from 7 --jobs 1"));
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert!(printed.contains(" seeds from 7"), "{mode}: {output:?}");
+    }
+}
+
+#[test]
 #[cfg(not(feature = "harness"))]
 fn a_build_that_records_no_situations_refuses_to_check_them() {
     let output = flip_sim("--marks --no-corpus --seeds 1");

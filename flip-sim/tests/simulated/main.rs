@@ -3,9 +3,9 @@
 mod admin;
 mod churn;
 mod command_line;
-mod corpus;
 mod file_edits;
 mod orchestrator;
+mod short_sweep;
 mod snapshots;
 mod story;
 mod survival;

@@ -10,54 +10,92 @@ fi
 MIN_RUST=1.88
 # The commits that count as releases: the last one, and those before it.
 # shellcheck disable=SC2034
-RELEASED=22b1e62 OLDER_RELEASES=(0991801 a547dcd a7e94e9 98c8019)
+RELEASED=f5c25d62 OLDER_RELEASES=(22b1e62 0991801 a547dcd a7e94e9 98c8019)
 
-# What is built with the profile `sim`. Every command selects the same, because other features would
-# optimize the core once more. So would the core's unit tests.
-OPTIMIZED_PACKAGES=(--locked --workspace --exclude flip-core --features system-tests)
-# The targets that have system and interop tests. A few of those are beside the tests whose helpers they share.
-SYSTEM_TARGETS=(--lib --bin flip --test '*')
-
-# cargo_test_optimized ARGUMENTS…
-cargo_test_optimized() {
-    cargo test --profile sim "${OPTIMIZED_PACKAGES[@]}" "$@"
-}
+# The build for simulations and system tests. Every command selects the same packages, because other features would
+# optimize the core once more. It shares target/debug with the basic build: each puts its own `flip` there before its tests.
+OPTIMIZED_BUILD=(--locked --config .config/optimized.toml --workspace --exclude flip-core --features system-tests)
+# The targets of the optimized build.
+OPTIMIZED_TESTS=(--test system --test simulated)
 
 # run_nextest ARGUMENTS…
 run_nextest() {
-    local profile=default
+    local profile=default junit=target/nextest/ci/junit.xml code=0
     [[ -z ${CI:-} ]] || profile=ci
     # Labs with real daemons mostly wait: .config/nextest.toml says which.
-    NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) + 3))} \
-        cargo nextest run --cargo-profile sim "${OPTIMIZED_PACKAGES[@]}" --profile "$profile" "$@"
+    NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) + 3))} cargo nextest run --profile "$profile" "$@" || code=$?
+
+    if [[ -f $junit ]]; then
+        awk -F'"' '/<testcase / { test = $4 " " $2 } /<flaky(Failure|Error)/ { print test }' "$junit" >>"$FLAKY_TESTS"
+        rm "$junit"
+    fi
+    return "$code"
+}
+# The tests that have passed only at their second try. scripts/dev/check reports them.
+FLAKY_TESTS=target/nextest/flaky.txt
+
+# tests_with ATTRIBUTE PATH…: prints `FILE FUNCTION` for each function below an attribute that matches this pattern.
+# No test runner selects by the reason of `ignore`, and a list needs a build. So the names come from the source.
+tests_with() {
+    grep --recursive --with-filename --include='*.rs' --after-context=1 --extended-regexp "#\[($1)" "${@:2}" |
+        sed -nE 's/^(.*\.rs)-.*fn (\w+).*/\1 \2/p'
+}
+
+# matches_any FILTER…: reads the output of tests_with, and tells whether a filter may match one of these tests.
+matches_any() {
+    local filter patterns=()
+    for filter in "${@:-}"; do
+        patterns+=(-e "$filter")
+    done
+    sed -E 's|/|::|g; s/^(.*)\.rs (.*)/\1::\2 \1::tests::\2/; s/::(mod|main|lib)::/::/g' |
+        grep --fixed-strings "${patterns[@]}" >/dev/null
+}
+
+# tests_of_tiers 'TIER…': the tests that have #[ignore = "TIER"], as tests_with prints them.
+tests_of_tiers() {
+    tests_with "ignore = \"(${1// /|})\b" flip-* lab tests
 }
 
 # keep_tiers 'TIER…': reads a list of tests, and prints the names of those with #[ignore = "TIER"].
 keep_tiers() {
-    local functions
-    # No test runner selects by the reason of `ignore`, so the names come from the source.
-    functions=$(grep --recursive --no-filename --include='*.rs' --after-context=1 --extended-regexp \
-        "#\[ignore = \"(${1// /|})\b" flip-* lab tests | sed -nE 's/.*fn (\w+).*/::\1: test/p')
-    grep --fixed-strings -- "$functions" | sed 's/: test$//'
+    grep --fixed-strings -- "$(tests_of_tiers "$1" | sed -E 's/.* (.*)/::\1: test/')" | sed 's/: test$//'
 }
 
-# run_tiers 'TIER…' FILTER…: runs the tests that have #[ignore = "TIER"].
+# run_tiers 'TIER…' FILTER…: runs the tests that have #[ignore = "TIER"]. Those that stand beside basic tests, whose
+# helpers they share, run in the basic build.
 run_tiers() {
-    local tiers=$1 ignored names
+    local tiers=$1 optimized='/tests/(system|simulated)/' tests_run=0 code=0 tier_build
     shift
 
-    ignored=$(cargo_test_optimized "${SYSTEM_TARGETS[@]}" -- --list --ignored "$@") || return 1
-    mapfile -t names < <(keep_tiers "$tiers" <<<"$ignored")
-    if ((${#names[@]} == 0)); then
+    if tests_of_tiers "$tiers" | grep --invert-match --extended-regexp "$optimized" | matches_any "$@"; then
+        tier_build=(--locked --tests)
+        run_tiers_of_build "$@" || code=1
+    fi
+    if tests_of_tiers "$tiers" | grep --extended-regexp "$optimized" | matches_any "$@"; then
+        tier_build=("${OPTIMIZED_BUILD[@]}" "${OPTIMIZED_TESTS[@]}")
+        run_tiers_of_build "$@" || code=1
+    fi
+
+    if ((code == 0 && tests_run == 0)); then
         say "error: no test of $tiers matches: $*"
         return 1
     fi
+    return "$code"
+}
+
+# run_tiers_of_build FILTER…: a part of run_tiers, which uses its `tiers` and `tier_build`, and adds to its `tests_run`.
+run_tiers_of_build() {
+    local ignored names
+    ignored=$(cargo test "${tier_build[@]}" -- --list --ignored "$@") || return 1
+    mapfile -t names < <(keep_tiers "$tiers" <<<"$ignored")
+    ((${#names[@]})) || return 0
+    tests_run=$((tests_run + ${#names[@]}))
 
     if cargo nextest --version >/dev/null 2>&1; then
-        run_nextest "${SYSTEM_TARGETS[@]}" --run-ignored only -- --exact "${names[@]}"
+        run_nextest "${tier_build[@]}" --run-ignored only -- --exact "${names[@]}"
     else
         # Many of these measure time or count packets: one after the other.
-        cargo_test_optimized "${SYSTEM_TARGETS[@]}" --no-fail-fast -- --ignored --test-threads 1 --exact "${names[@]}"
+        cargo test "${tier_build[@]}" --no-fail-fast -- --ignored --test-threads 1 --exact "${names[@]}"
     fi
 }
 

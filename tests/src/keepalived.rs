@@ -290,7 +290,6 @@ mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "system"]
     fn every_host_is_home_to_some_addresses() {
         let spec = Spec { advert: Duration::from_millis(20), vips: 4, ..Spec::default() };
         let config = spec.config(1, 3);

@@ -1,7 +1,7 @@
 //! The benchmarks of flip, and helpers that only its tests need beside the small clusters of
 //! `flip-lab`.
 
-#![cfg(feature = "labs")]
+#![cfg(any(test, feature = "labs"))]
 
 #[cfg(feature = "system-tests")]
 pub mod browser;

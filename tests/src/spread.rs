@@ -47,7 +47,6 @@ mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "system"]
     fn the_median_stands_first() {
         assert_eq!(Spread::new(vec![3.0, 1.0, 2.0], 1).to_string(), "2.0 (1.0 to 3.0)");
         assert_eq!(Spread::of_millis(&[Duration::from_millis(70)]).to_string(), "70 (70 to 70)");

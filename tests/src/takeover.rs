@@ -229,7 +229,6 @@ mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "system"]
     fn the_moment_of_a_verdict_is_read_from_a_log() {
         let log = "2026-03-04T00:00:01.500000Z  INFO member is up server=\"h0\"\n\
                    2026-03-04T00:00:02.250000Z  WARN member is down server=\"h1\"\n\

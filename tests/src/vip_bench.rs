@@ -174,7 +174,6 @@ mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "system"]
     fn addresses_differ() {
         let all: std::collections::BTreeSet<_> = (0..1000).map(address).collect();
         assert_eq!(all.len(), 1000);

@@ -35,7 +35,7 @@ async fn seventy_members() {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "takes minutes with a release build; scripts/dev/check --long runs it"]
+#[ignore = "takes minutes with a release build; scripts/dev/check --long=library runs it"]
 async fn a_thousand_members() {
     join_die_and_leave(std::env::var("FLIP_MEMBERS").map_or(1000, |count| count.parse().unwrap())).await;
 }

@@ -152,7 +152,6 @@ mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "system"]
     fn a_job_may_move_and_return_but_not_overlap() {
         let table = [
             ("a 1,a 1,b 2,b 2,a 3,", false),

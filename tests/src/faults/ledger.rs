@@ -79,7 +79,6 @@ mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "system"]
     fn only_an_acknowledged_command_binds_the_cluster() {
         // Is the addition acknowledged, is a removal acknowledged, is the item there, who objects.
         let table = [

@@ -272,7 +272,6 @@ mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "system"]
     fn the_untouched_voters_outnumber_the_lost_disks() {
         // The voters; who loses its vote, its disk, and its disk beside a full file; is that allowed.
         let table = [

@@ -100,7 +100,6 @@ mod tests {
     use crate::matrix::Settings;
 
     #[test]
-    #[ignore = "system"]
     fn what_did_not_happen_is_null() {
         let options = Options {
             settings: Settings::default(),

@@ -153,10 +153,10 @@ fn the_script_installs_compilers_before_it_builds_and_shows_progress_in_a_pipe()
         // It is there, and lacks its libraries.
         .with("cc", r#"test -e "$HOME/installed""#)
         .with("c++", "")
-        .with("target/quick/flip", "");
+        .with("target/debug/flip", "");
     let (succeeded, text, calls) = machine.run("scripts/demo");
     assert!(succeeded && text.contains("Compiling flip"), "{text}");
-    let order = ["recommends gcc libc6-dev\n", "--profile quick", "flip demo"].map(|call| calls.find(call));
+    let order = ["recommends gcc libc6-dev\n", "--bin flip", "flip demo"].map(|call| calls.find(call));
     assert!(order[0].is_some() && order.is_sorted(), "{calls}");
 }
 

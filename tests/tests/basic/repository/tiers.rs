@@ -9,7 +9,7 @@ use super::{ROOT, files_in};
 /// The basic tier does not build these folders, and the others select by the reason of `ignore`.
 #[test]
 fn every_test_of_a_system_target_names_its_tier() {
-    let folders = ["flip-bin/tests/system", "flip-systems/tests/system", "tests/tests/system", "tests/src"];
+    let folders = ["flip-bin/tests/system", "flip-systems/tests/system", "tests/tests/system"];
     let mut unmarked = Vec::new();
     for file in folders.iter().flat_map(|folder| files_in(&Path::new(ROOT).join(folder), "rs")) {
         let text = fs::read_to_string(&file).unwrap();

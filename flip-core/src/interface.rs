@@ -14,7 +14,6 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +22,8 @@ use crate::base::id::{ItemId, ItemRef};
 use crate::catalog::FileLayer;
 use crate::catalog::LocalSettings;
 use crate::catalog::MergeScope;
-use crate::config::{Model, ModelSystem};
+use crate::config::Model;
+use crate::config::scripts::ScriptRules;
 use crate::io::{
     AddressResponder, CheckCall, CheckFault, Command, DrainingConnections, HookCall, Neighbour, PostCall,
     RefreshCall, StreamFault,
@@ -50,6 +50,9 @@ pub enum NodeInput<'a> {
     /// The operator or the program vouches that no cluster runs at the seeds that do not answer.
     /// That applies to the force that follows.
     VouchForSeeds,
+    /// Another config file waits for the answer to a reload. So that reload does not wait for hooks,
+    /// which the other file may be about to correct.
+    FileQueued,
     /// Another config of the same cluster, for a node without a catalog.
     Config(Arc<Model>),
 
@@ -141,6 +144,8 @@ pub struct ChangeOptions {
     pub scope: MergeScope,
     /// True to make the change even if an item loses its last server.
     pub allows_unserved: bool,
+    /// True if the verification also waits for as long as the hooks of its items may take.
+    pub awaits_hooks: bool,
     /// The scripts that come with the change, if they are not those in use.
     pub scripts: Option<Arc<dyn ScriptRules>>,
     /// The result of [`LocalSettings::read`] for the command's file, if the caller has it. The node
@@ -157,18 +162,6 @@ pub enum ChangeMode {
     ApplyAndVerify,
     /// Nothing changes. The answer is the refusal that the change would get, or its effect.
     DryRun,
-}
-
-/// What the driver's scripts say about a config. The methods must have no effect.
-pub trait ScriptRules: fmt::Debug + RefUnwindSafe + Send + Sync {
-    /// Calls `validate_config` of the scripts of a system.
-    ///
-    /// # Errors
-    /// The first objection.
-    fn validate(&self, system: &ModelSystem) -> Result<(), String>;
-
-    /// Returns whether a script of this name reads the object `config.NAME`.
-    fn has_settings_section(&self, script: &str) -> bool;
 }
 
 /// The systems that a program has declared, by name.

@@ -174,3 +174,33 @@ fn private_file() -> OpenOptions {
     options.write(true).create(true).mode(0o600).custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
     options
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+
+    /// After an upgrade, and after going back, a guard reads what the other release has written.
+    #[test]
+    fn the_files_of_f5c25d62_are_read_and_written_as_they_were() {
+        let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/f5c25d62/state/c");
+        let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let id = ItemId(0x8941_521c_c678_dc6d);
+        let names = [&record_name(id), SCRIPTS_FILE, LEASE_FILE, DURATIONS_FILE];
+        for name in names {
+            fs::copy(recorded.join(name), old.path().join(name)).unwrap();
+        }
+
+        let (reader, writer) = (GuardFiles::new(old.path()), GuardFiles::new(new.path()));
+        assert_eq!(reader.recorded_items(), [id]);
+        writer.write_item(id, &reader.read_item(id).unwrap()).unwrap();
+        writer.write(SCRIPTS_FILE, &reader.read::<DaemonRecord>(SCRIPTS_FILE).unwrap()).unwrap();
+        writer.lock().unwrap().write(reader.read_lease().unwrap()).unwrap();
+        writer.write_durations(&reader.read_durations()).unwrap();
+
+        for name in names {
+            assert_eq!(writer.read::<Value>(name).unwrap(), reader.read::<Value>(name).unwrap(), "{name}");
+        }
+    }
+}

@@ -209,6 +209,29 @@ mod tests {
         external::run("sh", &["-c".into(), line.into()], &[("NAME", "variable".into())], "input").await
     }
 
+    /// An upgrade does not restart the executor, so a daemon may talk to one of another release.
+    #[test]
+    fn the_lines_of_f5c25d62_are_read_and_written_as_they_were() {
+        fn assert_unchanged<T: Serialize + DeserializeOwned>(line: &str) {
+            assert_eq!(serde_json::to_string(&serde_json::from_str::<T>(line).unwrap()).unwrap(), line);
+        }
+
+        assert_unchanged::<Request>(concat!(
+            r#"{"program":{"Unix":[115,104]},"args":[{"Unix":[45]}],"environment":[[{"Unix":[65]},{"Unix":[49]}]],"#,
+            r#""directory":"/etc/flip","input":[10],"wants_stdout":true,"drain_timeout":{"secs":0,"nanos":200}}"#,
+        ));
+        for line in [
+            r#"{"Started":{"pid":7}}"#,
+            r#"{"Stdout":[111]}"#,
+            r#"{"Stderr":[101]}"#,
+            r#"{"Exited":{"wait_status":256}}"#,
+            r#"{"Failed":{"NotStarted":"why"}}"#,
+            r#"{"Failed":{"Aborted":"why"}}"#,
+        ] {
+            assert_unchanged::<Reply>(line);
+        }
+    }
+
     #[tokio::test]
     async fn a_program_ends_as_it_would_without_an_executor() {
         for line in ["echo $NAME $(cat) >&2", "echo unwanted; exit 7", "kill -9 $$"] {

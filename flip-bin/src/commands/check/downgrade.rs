@@ -17,7 +17,7 @@ const MAX_LISTED_KEYS: usize = 20;
 pub(super) fn run(release: &str, bundle: &ConfigBundle, stored: Option<&Catalog>) -> Outcome {
     let file = bundle.files.file();
     let scripts = bundle.scripts.clone().rules();
-    let find = |config: &Value| new_keys_with_scripts(config, &|name| scripts.has_settings_section(name));
+    let find = |config: &Value| new_keys_with_scripts(config, Some(&*scripts));
 
     let mut lines = unreadable_keys(release, &file, find(&to_json(bundle.files.text()).unwrap_or_default()));
     if let Some(catalog) = stored {

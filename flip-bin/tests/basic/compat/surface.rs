@@ -2,17 +2,19 @@
 
 use std::fmt::Write as _;
 use std::fs;
+use std::sync::Arc;
 
 use flip_core::config::Profile;
 use flip_core::config::reference::{DefaultValue, Key, Values, sections};
 use flip_core::config::releases::{DOWNGRADE_TARGETS, new_keys, version_of_key};
 use flip_lab::local::Local;
 use flip_lab::until::until;
+use flip_systems::lua::{Engine, EngineSetup, Script, ScriptCall, ScriptHook, ScriptOutcome};
 use serde_json::{Map, Value, json};
 
 use super::{TIMEOUT, flip, read};
 
-const RELEASE: &str = "22b1e62";
+const RELEASE: &str = "f5c25d62";
 
 /// Returns whether a key takes the values that it took, and has the same default. What is said in
 /// prose may be reworded.
@@ -80,7 +82,9 @@ fn every_config_key_is_still_there_with_its_values_and_default() {
 
 #[test]
 fn each_config_key_knows_the_release_that_brought_it() {
-    for (release, (_, version)) in ["a547dcd", "0991801", "22b1e62"].into_iter().zip(DOWNGRADE_TARGETS) {
+    for (release, (_, version)) in
+        ["a547dcd", "0991801", "22b1e62", "f5c25d62"].into_iter().zip(DOWNGRADE_TARGETS)
+    {
         let list = read(release, "config-keys.txt");
         let mut wrong = Vec::new();
         for section in sections() {
@@ -163,10 +167,14 @@ fn released_scripts(release: &str) -> Vec<(String, Vec<String>)> {
 
 /// Returns the settings that a built-in script declares today.
 fn settings_of(name: &str) -> Vec<String> {
-    let script = fs::read_to_string(format!("{}/../scripts/{name}.lua", env!("CARGO_MANIFEST_DIR"))).unwrap();
-    let (_, from_settings) = script.split_once("settings = {").unwrap();
-    let (listed, _) = from_settings.split_once('}').unwrap();
-    listed.split('"').skip(1).step_by(2).map(str::to_owned).collect()
+    let text = format!("return false, table.concat(require('@flip/{name}').settings, ' ')");
+    let script = Arc::new(Script::compile("list", "list.lua", text.as_bytes()).unwrap());
+    let engine = Engine::new(EngineSetup::new("a")).unwrap();
+
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let result = runtime.block_on(engine.call(ScriptCall::new(&script, ScriptHook::Alive, "s", "x"))).result;
+    let Ok(ScriptOutcome::No(listed)) = result else { panic!("{name}: {result:?}") };
+    listed.trim_start_matches("list.lua: ").split(' ').map(str::to_owned).collect()
 }
 
 #[test]
@@ -182,7 +190,8 @@ fn built_in_scripts_still_have_their_settings() {
 #[test]
 fn each_setting_of_a_built_in_script_knows_the_release_that_brought_it() {
     // The first of the releases has no list of its scripts.
-    for (release, (_, version)) in ["0991801", "22b1e62"].into_iter().zip(&DOWNGRADE_TARGETS[1..]) {
+    for (release, (_, version)) in ["0991801", "22b1e62", "f5c25d62"].into_iter().zip(&DOWNGRADE_TARGETS[1..])
+    {
         for (name, released) in released_scripts(release) {
             for setting in settings_of(&name) {
                 let system = json!({"alive": name, "config": {&setting: "x"}});

@@ -35,3 +35,27 @@ fn keys_of_the_file_and_of_commands_are_listed() {
     assert_eq!(listed("0.1.1"), ["$schema"]);
     assert_eq!(listed("0.1.0"), ["$schema", "cluster.system.jobs.checks[0].passes_on"]);
 }
+
+#[test]
+#[ignore = "system"]
+fn a_new_built_in_script_is_listed_also_below_another_script() {
+    let scripts = tempfile::tempdir().unwrap();
+    std::fs::write(scripts.path().join("extended.lua"), "return table.clone(require('@flip/systemd'))")
+        .unwrap();
+    std::fs::write(scripts.path().join("ocf.lua"), "return true").unwrap();
+
+    let system =
+        |script: &str| json!({ "alive": script, "down": "memory_down", "isolated": "keep", "data": [] });
+    let systems = json!({ "units": system("systemd"), "more": system("extended"), "own": system("ocf") });
+    let top = Map::from_iter([
+        ("scripts_dir".to_owned(), json!(scripts.path())),
+        ("cluster".to_owned(), json!({ "system": systems })),
+    ]);
+    let local = Local::prepare(flip(), 1, 0, &[], top).unwrap();
+
+    let mut check = local.command_about(0, &["check", "--downgrade-to", "0.1.2"]);
+    let text = String::from_utf8(check.arg("--config").arg(local.config()).output().unwrap().stderr).unwrap();
+    let is_listed =
+        |system: &str| text.contains(&format!("cluster.system.{system}.alive with the built-in script"));
+    assert_eq!(["units", "more", "own"].map(is_listed), [true, true, false], "{text}");
+}

@@ -17,7 +17,7 @@ use super::released;
 use crate::support::flip;
 
 /// The commits of `DOWNGRADE_TARGETS`.
-const COMMITS: [&str; 3] = ["a547dcd", "0991801", "22b1e62"];
+const COMMITS: [&str; 4] = ["a547dcd", "0991801", "22b1e62", "f5c25d62"];
 
 type Keys = Map<String, Value>;
 

@@ -1,5 +1,5 @@
-//! Records which release of flip introduced each config key, each form of a value and each setting
-//! of a built-in script. A server with an older release cannot read them, which matters in two
+//! Records which release of flip introduced each config key, each form of a value, and each built-in
+//! script and its settings. A server with an older release cannot read them, which matters in two
 //! places:
 //!
 //! - During a rolling upgrade, the cluster refuses a change with a key that some member cannot read
@@ -18,10 +18,11 @@ use serde_json::Value;
 use self::scan::Scanner;
 use super::edition::MERGING_EDITION;
 use super::reference::{ValueKind, kinds_of};
+use super::scripts::ScriptRules;
 
 /// The releases to which a cluster can be downgraded, each with its feature version. Three builds
 /// were released as 0.1.0, and this entry is the last of them.
-pub const DOWNGRADE_TARGETS: &[(&str, u16)] = &[("0.1.0", 3), ("0.1.1", 4), ("0.1.2", 5)];
+pub const DOWNGRADE_TARGETS: &[(&str, u16)] = &[("0.1.0", 3), ("0.1.1", 4), ("0.1.2", 5), ("0.1.3", 7)];
 
 /// The first two of [`DOWNGRADE_TARGETS`]. The length is part of the released type.
 #[doc(hidden)]
@@ -88,6 +89,19 @@ const NEW_FORMS: [NewForm; 3] = [
     },
 ];
 
+/// A built-in script that 0.1.1 lacks.
+struct NewScript {
+    name: &'static str,
+    version: u16,
+    /// Describes its use, as words that follow the key.
+    words: &'static str,
+}
+
+const NEW_SCRIPTS: [NewScript; 2] = [
+    NewScript { name: "ocf", version: 7, words: "with the built-in script `ocf`" },
+    NewScript { name: "systemd", version: 7, words: "with the built-in script `systemd`" },
+];
+
 /// The settings that a built-in script did not have from its beginning: the script, the setting, and
 /// the feature version that introduced it.
 const NEW_SCRIPT_SETTINGS: [(&str, &str, u16); 8] = [
@@ -149,17 +163,16 @@ impl fmt::Display for NewKey {
     }
 }
 
-/// Returns the new keys of a config file, without those that only its scripts can tell.
+/// Returns the new keys of a config file, if it has no scripts of its own.
 #[must_use]
 pub fn new_keys(file: &Value) -> Vec<NewKey> {
-    new_keys_with_scripts(file, &|_| false)
+    new_keys_with_scripts(file, None)
 }
 
-/// Returns the new keys of a config file. `has_section` says whether a script of some name reads the
-/// object `config.NAME`.
+/// Returns the new keys of a config file, also those that only its scripts can tell.
 #[must_use]
-pub fn new_keys_with_scripts(file: &Value, has_section: &dyn Fn(&str) -> bool) -> Vec<NewKey> {
-    Scanner::scan(file, has_section)
+pub fn new_keys_with_scripts(file: &Value, scripts: Option<&dyn ScriptRules>) -> Vec<NewKey> {
+    Scanner::scan(file, scripts)
 }
 
 #[cfg(test)]
@@ -214,6 +227,17 @@ mod tests {
             "cluster.system.ip.data[0].first[0].stop as an array",
         ];
         assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn a_built_in_script_may_be_new() {
+        let systems = json!({
+            "db": {"alive": "own", "down": "ocf", "config": {"alive": "ocf"}},
+            "ip": {"via": "systemd"},
+            "systemd": {"alive": "route53"},
+        });
+        let found = paths(&json!({"servers": {}, "cluster": {"system": systems}}));
+        assert_eq!(found, ["cluster.system.db.down 7", "cluster.system.ip.via 7"]);
     }
 
     #[test]

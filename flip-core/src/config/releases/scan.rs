@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
 
-use super::{NEW_FORMS, NEW_SCRIPT_SETTINGS, NewKey, SETTINGS_SECTION, version_of_key};
+use super::{NEW_FORMS, NEW_SCRIPT_SETTINGS, NEW_SCRIPTS, NewKey, SETTINGS_SECTION, version_of_key};
 use crate::config::handlers::{alive_name_in_json, is_ip_in_json};
 use crate::config::key_path::KeyPath;
+use crate::config::scripts::ScriptRules;
 
 /// What the keys of an object mean.
 #[derive(Clone, Copy)]
@@ -33,13 +34,13 @@ impl<'a> Scope<'a> {
 }
 
 pub(super) struct Scanner<'a> {
-    has_section: &'a dyn Fn(&str) -> bool,
+    rules: Option<&'a dyn ScriptRules>,
     found: Vec<NewKey>,
 }
 
 impl<'a> Scanner<'a> {
-    pub(super) fn scan(file: &Value, has_section: &'a dyn Fn(&str) -> bool) -> Vec<NewKey> {
-        let mut scanner = Self { has_section, found: Vec::new() };
+    pub(super) fn scan(file: &Value, rules: Option<&'a dyn ScriptRules>) -> Vec<NewKey> {
+        let mut scanner = Self { rules, found: Vec::new() };
 
         // The settings of the cluster and of servers reach the scripts of all systems.
         let systems = file["cluster"].get("system").or_else(|| file["cluster"].get("systems"));
@@ -90,6 +91,14 @@ impl<'a> Scanner<'a> {
             novelties.extend(forms.map(|form| (form.version, Some(form.words), *section)));
         }
 
+        let names_script = scope.has("systems") && matches!(key, "alive" | "down" | "via");
+        if let Some(script) = value.as_str().filter(|_| names_script) {
+            let needs =
+                |built_in| self.rules.map_or(script == built_in, |it| it.needs_built_in(script, built_in));
+            let needed = NEW_SCRIPTS.iter().filter(|new| needs(new.name));
+            novelties.extend(needed.map(|new| (new.version, Some(new.words), "systems")));
+        }
+
         let reaches_scripts = scope.has("items") || scope.has("config");
         for (script, setting, version) in NEW_SCRIPT_SETTINGS {
             if reaches_scripts && setting == key && scope.scripts.contains(script) {
@@ -97,7 +106,10 @@ impl<'a> Scanner<'a> {
             }
         }
         // An older release loads such a config, but its scripts miss their settings.
-        if scope.has("config") && value.is_object() && (self.has_section)(key) {
+        if scope.has("config")
+            && value.is_object()
+            && self.rules.is_some_and(|it| it.has_settings_section(key))
+        {
             novelties.push((SETTINGS_SECTION, Some("as the settings of a script"), "config"));
         }
 

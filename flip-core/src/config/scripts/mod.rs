@@ -10,8 +10,10 @@
 //! A script is either the plain body of one hook, or returns a table of functions such as `alive`,
 //! `down` and `check`. `rows.rs` explains the syntax of `settings!`.
 
+mod rules;
 mod scan;
 
+pub use self::rules::ScriptRules;
 pub(crate) use self::scan::script_names_in;
 pub use self::scan::{ScriptNames, script_names};
 pub(super) use self::scan::{ScriptUse, find_uses};

@@ -72,7 +72,8 @@ use crate::catalog::{
 };
 use crate::config::Model;
 use crate::config::privileges::PrivilegePlan;
-use crate::interface::{ChangeMode, ChangeOptions, ScriptRules};
+use crate::config::scripts::ScriptRules;
+use crate::interface::{ChangeMode, ChangeOptions};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::adoption::ConfigAdoption;

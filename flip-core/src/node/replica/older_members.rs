@@ -9,7 +9,7 @@ use super::admit::TentativeChange;
 use crate::catalog::Catalog;
 use crate::config::key_path::{KeyPath, PathStep};
 use crate::config::releases::{NEWEST_KEY_VERSION, NewKey, new_keys_with_scripts};
-use crate::interface::ScriptRules;
+use crate::config::scripts::ScriptRules;
 use crate::node::items::base::LowerLayers;
 use crate::report::hint::join_names;
 
@@ -56,8 +56,7 @@ pub(super) fn check_readable(
 }
 
 fn new_keys_of(catalog: &Catalog, scripts: Option<&dyn ScriptRules>) -> Vec<NewKey> {
-    let has_section = |script: &str| scripts.is_some_and(|scripts| scripts.has_settings_section(script));
-    let mut keys = new_keys_with_scripts(&catalog.list().to_file(Map::new()), &has_section);
+    let mut keys = new_keys_with_scripts(&catalog.list().to_file(Map::new()), scripts);
 
     // A local key applies to this server alone, so no other member has to read it.
     keys.retain(|key| !key.is_local);

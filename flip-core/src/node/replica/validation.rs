@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
+use crate::config::scripts::ScriptRules;
 use crate::config::{Model, ModelItem, ModelSystem};
-use crate::interface::ScriptRules;
 use crate::node::replica::ReplicaManager;
 
 impl ReplicaManager {

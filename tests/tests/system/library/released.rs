@@ -27,16 +27,31 @@ fn the_program_of_22b1e62_runs_unchanged() {
     assert_runs(env!("CARGO_BIN_EXE_released-22b1e62"));
 }
 
-/// The release's `tokens.txt` describes this cluster.
+#[test]
+#[ignore = "system"]
+fn the_program_of_f5c25d62_runs_unchanged() {
+    assert_runs(env!("CARGO_BIN_EXE_released-f5c25d62"));
+}
+
 #[tokio::test]
 #[ignore = "system"]
 async fn the_state_dirs_of_22b1e62_open_whole() {
-    const LAST_TOKEN: u64 = 1_931_310_147_552_935_937;
+    assert_opens("22b1e62", 1_931_310_147_552_935_937).await;
+}
+
+#[tokio::test]
+#[ignore = "system"]
+async fn the_state_dirs_of_f5c25d62_open_whole() {
+    assert_opens("f5c25d62", 1_931_509_896_818_196_481).await;
+}
+
+/// The release's `tokens.txt` describes this cluster.
+async fn assert_opens(release: &str, last_token: u64) {
     const TIMEOUT: Duration = Duration::from_secs(120);
 
-    let recorded = concat!(env!("CARGO_MANIFEST_DIR"), "/../flip-bin/tests/released/22b1e62/library/.");
+    let recorded = format!("{}/../flip-bin/tests/released/{release}/library/.", env!("CARGO_MANIFEST_DIR"));
     let dirs = Scratch::new().unwrap();
-    assert!(Command::new("cp").args(["-R", recorded]).arg(dirs.path()).status().unwrap().success());
+    assert!(Command::new("cp").args(["-R", &recorded]).arg(dirs.path()).status().unwrap().success());
 
     let net = Network::new(1);
     let seeds = ["127.0.0.1:23481", "127.0.0.1:23482", "127.0.0.1:23483"];
@@ -67,7 +82,7 @@ async fn the_state_dirs_of_22b1e62_open_whole() {
     let mut missing = BTreeSet::from(["billing", "7", "9"]);
     while !missing.is_empty() {
         let (item, token) = timeout(TIMEOUT, served.recv()).await.expect("all is served").unwrap();
-        assert!(token.get() > LAST_TOKEN, "{item}: {token}");
+        assert!(token.get() > last_token, "{item}: {token}");
         missing.remove(item.as_str());
     }
 

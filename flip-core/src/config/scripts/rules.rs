@@ -1,0 +1,21 @@
+//! The questions about a config that only its scripts can answer.
+
+use std::fmt;
+use std::panic::RefUnwindSafe;
+
+use crate::config::ModelSystem;
+
+/// What the driver's scripts say about a config. The methods must have no effect.
+pub trait ScriptRules: fmt::Debug + RefUnwindSafe + Send + Sync {
+    /// Calls `validate_config` of the scripts of a system.
+    ///
+    /// # Errors
+    /// The first objection.
+    fn validate(&self, system: &ModelSystem) -> Result<(), String>;
+
+    /// Returns whether a script of this name reads the object `config.NAME`.
+    fn has_settings_section(&self, script: &str) -> bool;
+
+    /// Returns whether the script of this name is a certain built-in one, or extends it.
+    fn needs_built_in(&self, script: &str, built_in: &str) -> bool;
+}

@@ -160,10 +160,11 @@ pub struct EditArgs {
     #[arg(long)]
     pub allow_unserved: bool,
     /// Time to wait until a majority of the voters has saved the change, and its items are served
-    /// again: 1s to 60s.
-    #[arg(long, value_name = "DURATION", default_value = "10s",
+    /// again: 1s to 60s. By default 10s, and for the items also the `timeout` of their `down` and
+    /// `alive` hooks.
+    #[arg(long, value_name = "DURATION",
         value_parser = duration_in(Duration::from_secs(1)..=Duration::from_secs(60)))]
-    pub timeout: Duration,
+    pub timeout: Option<Duration>,
     /// Prints JSON: {"done": …} or {"error": …}.
     #[arg(long)]
     pub json: bool,

@@ -17,7 +17,7 @@ fn read(words: &[String]) -> Command {
         for edit in &mut edits {
             edit::key_path::expand(edit, None).expect("valid keys");
         }
-        let timeout = args.timeout;
+        let timeout = args.timeout.unwrap_or(Duration::from_secs(10));
         Command::Edit { edits, local: args.local, force: args.force, timeout }
     };
     let one = |(edit, args): (Edit, EditArgs)| edits((vec![edit], args));

@@ -200,13 +200,37 @@ impl ApiClient {
         body: Option<&Value>,
         limit: Duration,
     ) -> ClientResult<String> {
-        self.block_on(limit, async {
-            let response = self.send_request(method, path, body).await?;
-            if !response.status().is_success() {
-                return Err(error_from_response(response).await);
+        self.block_on(limit, self.exchange(method, path, body))
+    }
+
+    /// Sends a change that may wait for slow hooks. There is no time limit, as long as the daemon
+    /// answers other requests.
+    pub fn post_patiently(&self, path: &str, body: Option<&Value>) -> ClientResult<CommandResponse> {
+        let daemon_hangs = async {
+            loop {
+                tokio::time::sleep(REQUEST_TIMEOUT).await;
+                // A refusal is an answer too.
+                let ping = async { Ok(self.send_request(Method::GET, "/healthz", None).await) };
+                if let Err(error) = with_timeout(REQUEST_TIMEOUT, ping).await {
+                    return self.no_response_error(error);
+                }
             }
-            read_text(response).await.map_err(|error| self.no_response_error(error))
+        };
+
+        self.runtime.block_on(async {
+            tokio::select! {
+                text = self.exchange(Method::POST, path, body) => parse_response(&text?),
+                error = daemon_hangs => Err(error),
+            }
         })
+    }
+
+    async fn exchange(&self, method: Method, path: &str, body: Option<&Value>) -> ClientResult<String> {
+        let response = self.send_request(method, path, body).await?;
+        if !response.status().is_success() {
+            return Err(error_from_response(response).await);
+        }
+        read_text(response).await.map_err(|error| self.no_response_error(error))
     }
 
     /// Runs an exchange with the daemon, which must end within `limit`.

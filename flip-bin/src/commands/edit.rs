@@ -183,9 +183,7 @@ pub fn submit_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) -> Outc
 
 /// Sends edits, which take effect together or not at all, and prints which servers have saved them.
 pub(super) fn send_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) -> Result<(), ClientError> {
-    let mut body = json!({
-        "edits": edits, "local": args.local, "force": args.force, "timeout_ms": args.timeout.as_millis() as u64,
-    });
+    let mut body = json!({ "edits": edits, "local": args.local, "force": args.force });
     // A daemon of an older release refuses a key that it does not know.
     for (key, is_set) in [("without_seeds", args.without_seeds), ("allow_unserved", args.allow_unserved)] {
         if is_set {
@@ -194,7 +192,7 @@ pub(super) fn send_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) ->
     }
 
     let began = Instant::now();
-    let response = post_edits(client, &body, args.timeout)?;
+    let response = post_edits(client, body, args.timeout)?;
 
     let line = if args.json { json!(response).to_string() } else { response.done };
     // A closed standard output is no reason to fail.
@@ -218,12 +216,18 @@ fn sets_checks(edit: &Edit) -> bool {
 /// Makes edits, which take effect together or not at all, without printing anything. Returns when a
 /// majority of the voters has saved them.
 pub fn send_edits_quietly(client: &ApiClient, edits: &[Edit], timeout: Duration) -> Result<(), ClientError> {
-    let body = json!({ "edits": edits, "timeout_ms": timeout.as_millis() as u64 });
-    post_edits(client, &body, timeout).map(drop)
+    post_edits(client, json!({ "edits": edits }), Some(timeout)).map(drop)
 }
 
-fn post_edits(client: &ApiClient, body: &Value, timeout: Duration) -> Result<CommandResponse, ClientError> {
-    client.send(Method::POST, "/v1/edit", Some(body), timeout + EDIT_TIMEOUT_MARGIN)
+/// Without a `timeout`, the daemon decides how long to wait, by the hooks of the items.
+fn post_edits(
+    client: &ApiClient,
+    mut body: Value,
+    timeout: Option<Duration>,
+) -> Result<CommandResponse, ClientError> {
+    let Some(timeout) = timeout else { return client.post_patiently("/v1/edit", Some(&body)) };
+    body["timeout_ms"] = json!(timeout.as_millis() as u64);
+    client.send(Method::POST, "/v1/edit", Some(&body), timeout + EDIT_TIMEOUT_MARGIN)
 }
 
 /// Prints the refusal of the daemon, as JSON if that was asked for.

@@ -13,8 +13,8 @@ use crate::shared::api::CommandResponse;
 use crate::shared::outcome::Outcome;
 use crate::shared::percent_encode;
 
-/// How long a reload may take: longer than the daemon gives its plugins to stop and to start.
-const RELOAD_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long the dry run of a reload may take: longer than the daemon waits for it.
+const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub fn confirm_released(args: ItemArgs) -> Outcome {
     send_item_command(args, "confirm-released")
@@ -43,8 +43,10 @@ pub fn reload(args: &ReloadArgs) -> Outcome {
     let path =
         if query.is_empty() { "/v1/reload".to_owned() } else { format!("/v1/reload?{}", query.join("&")) };
 
-    let method = if args.dry_run { Method::GET } else { Method::POST };
-    send_command(&args.daemon, method, &path, None, RELOAD_TIMEOUT)
+    if args.dry_run {
+        return send_command(&args.daemon, Method::GET, &path, None, DRY_RUN_TIMEOUT);
+    }
+    print_line(&ApiClient::from_args(&args.daemon)?.post_patiently(&path, None)?.done)
 }
 
 pub fn announce(args: AnnounceArgs) -> Outcome {

@@ -17,7 +17,9 @@
 //! effects.
 
 use std::fmt::Display;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use flip_core::Command;
 use flip_core::catalog::{EntryChanges, FileChange, LocalSettings, MergeScope, ResolvedScript};
@@ -31,6 +33,9 @@ use flip_systems::lua::{Engine, Plugins, Scripts};
 use super::api::AccessControl;
 use crate::shared::keys::to_hex;
 use crate::shared::lock;
+
+/// How often a reload that waits for another one says so to the node.
+const QUEUE_NOTICE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The id of the config's key at the last reload; `None` before the first one.
 pub type ConfigKeyId = Arc<Mutex<Option<String>>>;
@@ -98,7 +103,7 @@ impl ConfigReloader {
     /// Reads the files and reports the result: to the caller, to the log, and as an event. Returns
     /// none if the node has ended.
     pub async fn run(&self, options: ReloadOptions) -> Option<Result<String, CommandFailure>> {
-        let mut applied = self.applied.lock().await;
+        let mut applied = self.lock_applied().await;
         let result = self.check_and_apply(&mut applied, options).await;
 
         // After `Late`, the file is in effect on this server, so the event reports no failure.
@@ -117,8 +122,21 @@ impl ConfigReloader {
         text: Option<String>,
         options: ReloadOptions,
     ) -> Option<Result<String, CommandFailure>> {
-        let applied = self.applied.lock().await;
+        let applied = self.lock_applied().await;
         Some(self.preview(&applied, text, options).await)
+    }
+
+    /// Waits for a reload that is running. That one must not wait for a hook that hangs, because this
+    /// file may be the correction.
+    async fn lock_applied(&self) -> tokio::sync::MutexGuard<'_, AppliedFiles> {
+        let mut lock = pin!(self.applied.lock());
+        loop {
+            // The other reload may not have reached the node yet, so the notice is repeated.
+            match tokio::time::timeout(QUEUE_NOTICE_INTERVAL, &mut lock).await {
+                Ok(applied) => return applied,
+                Err(_) => self.node.file_queued().await,
+            }
+        }
     }
 
     async fn preview(
@@ -212,7 +230,8 @@ impl ConfigReloader {
         let parsed_file = off_loop(parse).await?.map(Arc::new);
         let merges = parsed_file.as_ref().is_none_or(|parsed| parsed.1.merges_file());
 
-        let options = ChangeOptions { mode, scope, allows_unserved, scripts, parsed_file };
+        let options =
+            ChangeOptions { mode, scope, allows_unserved, awaits_hooks: true, scripts, parsed_file };
         let submitted = async { self.node.change(command, options).await.unwrap_or_else(|| Err(ended())) };
         if scope == MergeScope::Everything || merges {
             return submitted.await;

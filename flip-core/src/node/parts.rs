@@ -86,6 +86,7 @@ impl NodeParts {
             }
             NodeInput::ForceQuorum { request } => self.on_force_quorum(request),
             NodeInput::VouchForSeeds => self.discovery.vouch_for_seeds(),
+            NodeInput::FileQueued => replica.on_file_queued(),
             NodeInput::Config(config) => {
                 // `switch_config` ends with `settle`, so the last stages are not repeated below.
                 let config = replica.with_resolved_hosts(config);
@@ -225,7 +226,7 @@ impl NodeParts {
         }
 
         if std::mem::take(&mut items.table.has_new_placement) {
-            replica.schedule_balancing(base);
+            replica.schedule_balancing(base, items);
         }
 
         replica.poll_inquiries(base, items);

@@ -193,7 +193,8 @@ impl TestCluster {
                 if let Err(late) = &result
                     && late.kind == FailureKind::Late
                 {
-                    assert!(late.message.contains("will be updated when they reconnect"), "{late}");
+                    let says_why = ["will be updated when they reconnect", "no server has brought up"];
+                    assert!(says_why.iter().any(|why| late.message.contains(why)), "{late}");
                 }
                 let earlier = self.responses.insert(request, result.map_err(|failure| failure.message));
                 assert_eq!(earlier, None, "a request is answered once");

@@ -9,6 +9,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use flip_core::Command;
 use flip_core::catalog::MergeScope;
+use flip_core::config::bounds;
 use flip_core::internal::CommandFailure;
 use flip_systems::flip::CommandError;
 use serde::Deserialize;
@@ -24,6 +25,8 @@ use crate::shared::keys::{HexKey, KeyId, KeyToAdd};
 
 /// How long plugins may take to stop and to start.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(80);
+/// The longest that the hooks of any config may take to restart an item.
+pub const MAX_RESTART_TIME: Duration = Duration::from_millis(2 * *bounds::HOOK_TIMEOUT.end());
 
 /// Waits up to `limit` for a command, and turns its result into a response.
 pub async fn await_command(
@@ -197,7 +200,7 @@ pub async fn reload(State(api): State<ApiState>, QueryParams(query): QueryParams
     // Spawned, so that the reload continues if the client disconnects.
     let reload = reloader(&api)?;
     let run = tokio::spawn(async move { reload.run(query.options()).await });
-    await_change(RELOAD_TIMEOUT, async { run.await.ok().flatten() }).await
+    await_change(RELOAD_TIMEOUT + MAX_RESTART_TIME, async { run.await.ok().flatten() }).await
 }
 
 /// Shows what `POST` would change, or fails as it would, without changing anything. Not for readers.

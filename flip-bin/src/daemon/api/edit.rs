@@ -11,7 +11,7 @@ use flip_core::internal::{ChangeMode, ChangeOptions};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use super::commands::await_change;
+use super::commands::{MAX_RESTART_TIME, await_change};
 use super::error::{ApiError, ApiResult, ErrorResponses};
 use super::json::{self, JsonBody};
 use super::{ApiState, NODE_RESPONSE_TIMEOUT, with_timeout};
@@ -46,7 +46,8 @@ pub struct EditRequestBody {
     #[serde(default)]
     pub allow_unserved: bool,
     /// The time to wait until a majority has saved the edits and their items are served again, in ms:
-    /// 1 to 60000, default 10000.
+    /// 1 to 60000. By default 10000, and for the items also the `timeout` of their `down` and `alive`
+    /// hooks.
     pub timeout_ms: Option<u64>,
 }
 
@@ -96,8 +97,12 @@ pub async fn edit(State(api): State<ApiState>, JsonBody(body): JsonBody<EditRequ
     }
     let command = Command::Edit { edits, local, force, timeout };
     let mode = if local { ChangeMode::Apply } else { ChangeMode::ApplyAndVerify };
-    let options = ChangeOptions { mode, allows_unserved: allow_unserved, ..ChangeOptions::default() };
-    await_change(timeout + EDIT_TIMEOUT_MARGIN, api.node.change(command, options)).await
+    let awaits_hooks = timeout_ms.is_none();
+    let options =
+        ChangeOptions { mode, allows_unserved: allow_unserved, awaits_hooks, ..ChangeOptions::default() };
+
+    let hook_time = if awaits_hooks { MAX_RESTART_TIME } else { Duration::ZERO };
+    await_change(timeout + hook_time + EDIT_TIMEOUT_MARGIN, api.node.change(command, options)).await
 }
 
 /// The catalog of the cluster: servers, systems and items in the form of a config file, and the

@@ -17,7 +17,10 @@ use crate::support::{TIMEOUT, flip, text};
 const SCRIPT: &str = r#"return {
     settings = { "zone" },
     validate_config = function(config) return config.zone ~= "wrong", "no such zone" end,
-    alive = function(_, config) return config.zone ~= "down", "the zone is down" end,
+    alive = function(_, config)
+        if config.zone == "slow" then flip.sleep(12000) end
+        return config.zone ~= "down", "the zone is down"
+    end,
     down = function() end,
 }"#;
 const PLUGINS: [&str; 4] = [
@@ -160,6 +163,20 @@ fn a_change_fails_if_it_leaves_an_item_unserved() {
 
     assert_eq!(servers.flip(2, &["system", "set", "items", "config.zone=up"]).0, 0);
     servers.local.until_all(3, TIMEOUT, Status::healthy);
+}
+
+#[test]
+#[ignore = "system"]
+fn a_change_waits_for_a_slow_start_unless_it_has_a_timeout() {
+    let servers = Servers::start();
+    let set = |words: &[&str]| servers.flip(2, &[&["system", "set", "items", "timeout=1m"], words].concat());
+
+    let (code, said) = set(&["config.zone=slow"]);
+    assert_eq!(code, 0, "{said}");
+
+    assert_eq!(set(&["config.zone=up"]).0, 0);
+    let (code, said) = set(&["config.zone=slow", "--timeout", "1s"]);
+    assert_eq!(code, 3, "{said}");
 }
 
 #[test]

@@ -21,7 +21,7 @@ use crate::node::replica::requester::Requester;
 use crate::report::hint::join_first_names;
 use crate::wire::inquiry::{Question, Topic};
 
-/// How long a reload waits. It has no timeout of its own, as an edit has.
+/// How long a reload waits, apart from hooks. It has no timeout of its own, as an edit has.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// The least time to wait, even if storing the change has used up the edit's timeout.
 const MIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,12 +32,20 @@ pub(super) struct Verification {
     names: BTreeMap<u64, String>,
     /// The answer for the operator; none until the change is stored.
     description: Option<String>,
-    deadline: Time,
+    is_of_file: bool,
+    /// When the requester's own timeout ends.
+    timeout_at: Time,
+    /// How much longer the hooks get that restart the items.
+    hook_time: Duration,
 }
 
 impl Verification {
     pub(super) fn due(&self) -> Option<Time> {
-        self.description.as_ref().map(|_| self.deadline.min(self.inquiry.repeat_at()))
+        self.description.as_ref().map(|_| self.deadline().min(self.inquiry.repeat_at()))
+    }
+
+    fn deadline(&self) -> Time {
+        self.timeout_at + self.hook_time
     }
 
     /// Stops asking about the items that are served, or have been removed meanwhile. The latter is
@@ -125,10 +133,15 @@ impl Replica {
             Question { items: names.keys().copied().collect(), topic: Topic::Verification(marks.clone()) };
         let inquiry = self.inquiries.open(question, possible_holders(config, &served));
 
-        let deadline = if request.change.is_file() { now + RELOAD_TIMEOUT } else { request.deadline };
-        self.inquiries
-            .verifications
-            .insert(command, Verification { inquiry, names, description: None, deadline });
+        // A restart is a `down` hook and then an `alive` hook.
+        let hook_timeout = served.iter().map(|item| config.hook_timeout(item.at.system)).max();
+        let hook_time = hook_timeout.filter(|_| request.options.awaits_hooks).unwrap_or_default() * 2;
+
+        let is_of_file = request.change.is_file();
+        let timeout_at = if is_of_file { now + RELOAD_TIMEOUT } else { request.deadline };
+        let verification =
+            Verification { inquiry, names, description: None, is_of_file, timeout_at, hook_time };
+        self.inquiries.verifications.insert(command, verification);
     }
 }
 
@@ -144,12 +157,20 @@ impl ReplicaManager {
         match (verifications.get_mut(&request), result) {
             (Some(verification), Ok(description)) => {
                 verification.description = Some(description);
-                verification.deadline = verification.deadline.max(base.cx.now + MIN_TIMEOUT);
+                verification.timeout_at = verification.timeout_at.max(base.cx.now + MIN_TIMEOUT);
             }
             (_, result) => {
                 verifications.remove(&request);
                 base.cx.emit(NodeOutput::Response { request, result });
             }
+        }
+    }
+
+    /// Handles [`NodeInput::FileQueued`](crate::interface::NodeInput::FileQueued). The next repetition
+    /// of the question finds out whether the time is up.
+    pub(crate) fn on_file_queued(&mut self) {
+        for verification in self.replica.inquiries.verifications.values_mut().filter(|it| it.is_of_file) {
+            verification.hook_time = Duration::ZERO;
         }
     }
 
@@ -181,7 +202,7 @@ impl ReplicaManager {
         verification.drop_settled_items(base, !self.replica.applier.is_pending());
         let is_over = verification.inquiry.question.items.is_empty()
             || verification.has_failed_everywhere(base)
-            || base.cx.now >= verification.deadline
+            || base.cx.now >= verification.deadline()
             || base.members.leaving.is_some();
         if is_due && !is_over {
             let servers = verification.inquiry.reachable(base);

@@ -73,6 +73,12 @@ impl Handle {
         self.send(|event_loop, driver| driver.deliver(event_loop, NodeInput::VouchForSeeds)).await;
     }
 
+    /// Says that another config file waits for the answer to a reload.
+    #[doc(hidden)]
+    pub async fn file_queued(&self) {
+        self.send(|event_loop, driver| driver.deliver(event_loop, NodeInput::FileQueued)).await;
+    }
+
     /// Moves all items away from a server, in planned moves, until [`Handle::undrain`].
     ///
     /// # Errors

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use crate::base::event::Event;
-use crate::interface::{ChangeMode, ChangeOptions};
+use crate::interface::{ChangeMode, ChangeOptions, NodeInput};
 use crate::io::{Command, HookAction};
 use crate::testing::cluster::{MS, SECOND, TestCluster, host_ip};
 
@@ -184,6 +184,40 @@ fn a_change_fails_if_the_hooks_fail_that_follow_from_it() {
         why.starts_with("the change is in effect, but has left 10.0.0.50 unserved (a: it is broken; b: "),
         "{why}"
     );
+}
+
+/// Asks for a change whose hooks are blocked, and may take five minutes each.
+fn begin_slow_restart(command: Command) -> (TestCluster, u64) {
+    let mut cluster = started("keep", &[]);
+    let slow = edit(json!({"change_system": {"name": "ip", "change": {"timeout": 300_000}}}));
+    cluster.change(VOTER, slow, verified()).unwrap();
+    cluster.block_hooks();
+
+    let (request, options) = (1000, ChangeOptions { awaits_hooks: true, ..verified() });
+    cluster.feed(VOTER, NodeInput::Change { request, command, options });
+    cluster.run(40 * SECOND);
+    assert_eq!(cluster.responses.get(&request), None);
+    (cluster, request)
+}
+
+#[test]
+fn a_change_waits_for_as_long_as_its_hooks_may_take() {
+    for command in [set_interface("ens3"), reload("ens3")] {
+        let (mut cluster, request) = begin_slow_restart(command);
+        cluster.release_hooks();
+        cluster.run(5 * SECOND);
+        cluster.responses[&request].as_ref().unwrap();
+    }
+}
+
+#[test]
+fn a_reload_does_not_wait_for_hooks_while_another_file_waits() {
+    let (mut cluster, request) = begin_slow_restart(reload("ens3"));
+    cluster.feed(VOTER, NodeInput::FileQueued);
+    cluster.run(SECOND);
+
+    let late = cluster.responses[&request].clone().unwrap_err();
+    assert!(late.contains("no server has brought up 10.0.0.50 yet"), "{late}");
 }
 
 #[test]

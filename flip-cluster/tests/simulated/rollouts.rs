@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -195,6 +196,26 @@ async fn a_shard_that_fails_everywhere_stops_no_rollout() {
         let release = Release { has_warm_up: seed != 7, fails };
         let mut shop = Deployment::new(seed, 3, 24, release).await;
         assert_eq!(shop.roll(3, release, true).await, 3, "seed {seed}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_pod_costs_three_shards_while_nothing_can_be_loaded() {
+    static IS_DATABASE_DOWN: AtomicBool = AtomicBool::new(false);
+
+    for (seed, has_warm_up) in [(13, true), (14, false)] {
+        let release = Release { has_warm_up, fails: |_| IS_DATABASE_DOWN.load(Ordering::Relaxed) };
+        let mut shop = Deployment::new(seed, 3, 48, release).await;
+
+        IS_DATABASE_DOWN.store(true, Ordering::Relaxed);
+        assert!(!shop.add(release).await);
+        sleep(secs(120)).await;
+        let interrupted = shop.starts.lock().unwrap().len();
+        assert_eq!(interrupted, 3, "seed {seed}");
+
+        IS_DATABASE_DOWN.store(false, Ordering::Relaxed);
+        until(secs(600), "it is ready", || shop.pods[3].cluster.health().is_ready).await;
+        shop.until_even().await;
     }
 }
 

@@ -14,11 +14,13 @@
 //! The other voters do the same, but each waits longer than the voter before it, and so writes only
 //! if those before it cannot. No failover waits for any of this.
 
+mod trials;
 mod view;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use self::trials::Trials;
 use self::view::{NodeBalanceSource, is_available, longest_warm_up};
 use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::member_stage::MemberStage;
@@ -44,15 +46,17 @@ pub(super) struct Balancer {
     /// For each item whose home has become unavailable, that server, so that it gets the item back
     /// when it returns.
     former_homes: BTreeMap<ItemId, ServerHash>,
+    trials: Trials,
 }
 
 impl ReplicaManager {
     /// Schedules a look at the homes, because placement was computed.
-    pub(crate) fn schedule_balancing(&self, base: &mut LowerLayers) {
+    pub(crate) fn schedule_balancing(&mut self, base: &mut LowerLayers, items: &Items) {
         let cx = &base.cx;
         if self.has_catalog && cx.is_voter() && cx.config.systems.iter().any(is_balanced_in_rounds) {
-            let due = cx.now + collect_delay(base);
-            base.cx.timers.set_earlier(NodeTimer::Balance, due);
+            // A trial may be over before the timer fires.
+            self.replica.balancer.trials.note_new(base, items);
+            look_again_soon(base);
         }
     }
 
@@ -72,13 +76,14 @@ impl ReplicaManager {
         let knows_members = !base.members.is_in_startup_grace(cx) || base.members.view.all_up();
         let has_reliable_view = base.members.has_quorum && replica.catalog.is_complete() && knows_members;
         if !replica.is_applied() || !has_reliable_view || items.table.is_placement_pending {
-            return self.schedule_balancing(base);
+            return look_again_soon(base);
         }
 
         replica.balancer.remember_homes(base, items);
+        replica.balancer.trials.forget_ended(base, items);
         let warm_up = longest_warm_up(base);
-        let former_homes = &replica.balancer.former_homes;
-        let source = NodeBalanceSource { base, items, former_homes, warm_up, may_move_items: true };
+        let (former_homes, trials) = (&replica.balancer.former_homes, &replica.balancer.trials);
+        let source = NodeBalanceSource { base, items, former_homes, trials, warm_up, may_move_items: true };
         if !balance::may_need_round(&cx.config, &replica.catalog, &source) {
             return replica.balancer.note_all_even(base, items);
         }
@@ -143,7 +148,7 @@ impl Balancer {
     }
 
     /// Notes that no round is needed, and forgets the homes that have got their items back.
-    fn note_all_even(&mut self, base: &LowerLayers, items: &Items) {
+    fn note_all_even(&mut self, base: &mut LowerLayers, items: &Items) {
         let expects_items = |home: usize| {
             let stage = items.stage_of(base, home);
             !is_available(base, home)
@@ -152,7 +157,17 @@ impl Balancer {
 
         self.needed_since = None;
         self.former_homes.retain(|_, home| base.cx.server_with(*home).is_some_and(expects_items));
+
+        // No placement follows when a lost item is served again.
+        if !self.trials.is_empty() {
+            base.cx.timers.set_earlier(NodeTimer::Balance, base.cx.now + MAX_COLLECT_DELAY);
+        }
     }
+}
+
+fn look_again_soon(base: &mut LowerLayers) {
+    let due = base.cx.now + collect_delay(base);
+    base.cx.timers.set_earlier(NodeTimer::Balance, due);
 }
 
 fn collect_delay(base: &LowerLayers) -> Duration {

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::trials::Trials;
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::member_stage::MemberStage;
@@ -39,6 +40,7 @@ pub(super) struct NodeBalanceSource<'a> {
     /// For each item whose home has become unavailable, that server, which gets the item back when
     /// it returns.
     pub(super) former_homes: &'a BTreeMap<ItemId, ServerHash>,
+    pub(super) trials: &'a Trials,
     /// The longest warm-up of any member.
     pub(super) warm_up: Option<Duration>,
     /// False for a round that only records where the items are.
@@ -57,18 +59,24 @@ impl BalanceSource for NodeBalanceSource<'_> {
 
     fn assignee(&self, at: ItemRef) -> Option<usize> {
         let holder = self.holder(at);
+        let Some(home) = self.items.table.home(at).filter(|home| Some(*home) != holder) else {
+            return holder;
+        };
+        if !self.is_available(home) || self.base.published_state(home, at) != Some(ItemState::Failing) {
+            return holder;
+        }
 
         // An item that fails at its home still counts there. Otherwise a member whose handlers all
         // fail would get other items instead, again and again. One on probation gets none anyway.
-        if let Some(home) = self.items.table.home(at)
-            && Some(home) != holder
-            && self.is_available(home)
-            && self.stage(home) != MemberStage::Probation
-            && self.base.published_state(home, at) == Some(ItemState::Failing)
-        {
+        if self.stage(home) != MemberStage::Probation {
             return Some(home);
         }
-        holder
+
+        // After a failed trial, it counts where it came from. It may fail on each member in turn,
+        // and served items would then move to make up for it.
+        let cx = &self.base.cx;
+        let former_holder = self.trials.former_holder(cx.item_id(at)).and_then(|it| cx.server_with(it));
+        former_holder.filter(|it| self.is_available(*it)).or(holder)
     }
 
     fn away_items(&self, system: usize) -> impl Iterator<Item = usize> {
@@ -95,6 +103,10 @@ impl BalanceSource for NodeBalanceSource<'_> {
 
     fn is_suspect(&self, server: usize) -> bool {
         is_suspect(self.base, server)
+    }
+
+    fn has_lost_too_many(&self, server: usize) -> bool {
+        self.trials.has_lost_too_many(self.base.cx.hash_of(server))
     }
 
     fn pace(&self) -> Pace {

@@ -139,10 +139,9 @@ impl Items {
                 // In a program that embeds flip, `alive` only starts the program's handler, which
                 // may have asked to give the item up already.
                 item.hooks.giving_up = giving_up && base.cx.config.systems[at.system].is_embedded();
-                item.monitor.failures = 0;
                 // After a success, the requested delay is the interval at which the script wants to
                 // check that the item is still there.
-                item.monitor.script_interval = requested_delay;
+                item.monitor.on_started(requested_delay);
                 // The item is here now, so no probe has to look for it on other hosts any more.
                 self.clear_probe_requirement(base, at);
                 self.set_state(base, at, ItemState::Active, Reason::HookDone);

@@ -6,10 +6,13 @@
 //! Only the sole holder with a quorum calls `observe`, so that two servers do not take an item from
 //! each other in turns.
 //!
-//! A service may crash right after its start, so `observe` also runs 2 s and 10 s after each
-//! `alive` hook. An item that was missing counts as not served until `observe` finds it again. An
-//! error of `observe` stops nothing, but `fall` errors in a row are a fault that the status
-//! reports. `flip freeze --checks` pauses the calls, and with them the repairs.
+//! A service may crash right after its start, so there are *early calls* 2 s and 10 s after each
+//! `alive` hook. But `alive` may return long before its item answers, unless the script runs
+//! services. So an early call of another script starts no repair until the item has been found once.
+//!
+//! An item that was missing counts as not served until `observe` finds it again. An error of
+//! `observe` stops nothing, but `fall` errors in a row are a fault that the status reports.
+//! `flip freeze --checks` pauses the calls, and with them the repairs.
 //!
 //! An item is *contested* while another server may have asked the cloud provider to route it there.
 //! That request may still take effect after the other server has gone. So when a contest ends, the
@@ -32,41 +35,84 @@ use crate::node::items::faults::FaultKind;
 const MIN_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When `observe` is called after a start, unless its interval is shorter.
-const FIRST_CALL_DELAYS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(10)];
+const EARLY_CALL_DELAYS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(10)];
 
 /// The calls of `observe` for one item.
 #[derive(Debug, Default, Hash)]
 pub(crate) struct MonitorState {
     /// The interval that the script asks for.
-    pub(crate) script_interval: Option<Duration>,
+    script_interval: Option<Duration>,
     /// When the running call began.
     started_at: Option<Time>,
+    /// True if that call has begun before its interval was over.
+    is_early: bool,
     /// When the last call ended.
     ended_at: Option<Time>,
+    /// When the last call ended that has found the item, or could have started a repair.
+    interval_from: Option<Time>,
+    since_start: Sighting,
     /// True if another server may have asked the provider for the item. Other files of `items` set
     /// this too, to have `observe` called as soon as this server is the sole holder.
     pub(crate) is_contested: bool,
     /// When the last contest ended.
     contested_until: Option<Time>,
     /// The calls that have failed in a row.
-    pub(super) failures: u32,
+    failures: u32,
     /// True if the last call that has not failed did not find the item.
     was_missing: bool,
 }
 
+/// What `observe` has seen of an item since its last `alive` hook.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+enum Sighting {
+    #[default]
+    Nothing,
+    /// Only early calls have missed it, so it may still be starting.
+    MissedEarly,
+    Found,
+}
+
 impl MonitorState {
-    /// Returns when the next call is due, for an item that has been active since `active_since`.
+    /// Handles a successful `alive` hook, which may ask for an interval.
+    pub(super) const fn on_started(&mut self, script_interval: Option<Duration>) {
+        self.script_interval = script_interval;
+        self.failures = 0;
+        self.since_start = Sighting::Nothing;
+    }
+
+    /// Returns when the interval is over, for an item that has been active since `active_since`.
     /// For `hook_timeout` after a contest, each pause is as long as the time since the contest.
-    fn next_call(&self, active_since: Time, interval: Duration, hook_timeout: Duration) -> Time {
-        let last = self.ended_at.map_or(active_since, |ended| ended.max(active_since));
+    fn next_regular_call(&self, active_since: Time, interval: Duration, hook_timeout: Duration) -> Time {
+        let last = self.interval_from.map_or(active_since, |ended| ended.max(active_since));
         let pause = match self.contested_until.map(|until| last.since(until)) {
             Some(age) if age < hook_timeout => interval.min(age.max(MIN_RECHECK_INTERVAL)),
             _ => interval,
         };
+        last + pause
+    }
 
-        let after_start =
-            FIRST_CALL_DELAYS.into_iter().map(|delay| active_since + delay).find(|at| *at > last);
-        after_start.map_or(last + pause, |at| at.min(last + pause))
+    fn next_early_call(&self, active_since: Time) -> Option<Time> {
+        EARLY_CALL_DELAYS.into_iter().map(|delay| active_since + delay).find(|at| Some(*at) > self.ended_at)
+    }
+
+    /// Records the result of a call. Returns whether the item is missing although it has had its
+    /// time to start.
+    fn record(&mut self, present: Option<bool>, runs_services: bool, now: Time) -> bool {
+        self.ended_at = Some(now);
+        self.failures = if present.is_some() { 0 } else { self.failures.saturating_add(1) };
+        self.was_missing = present.map_or(self.was_missing, |is_present| !is_present);
+        if present == Some(true) {
+            self.since_start = Sighting::Found;
+        }
+
+        let is_missing = present == Some(false);
+        let may_be_starting = self.is_early && !runs_services && self.since_start != Sighting::Found;
+        if !may_be_starting {
+            self.interval_from = Some(now);
+        } else if is_missing {
+            self.since_start = Sighting::MissedEarly;
+        }
+        is_missing && !may_be_starting
     }
 }
 
@@ -99,12 +145,15 @@ impl Items {
             // This server is the sole holder again, so the contest has just ended.
             item.monitor.is_contested = false;
             item.monitor.contested_until = Some(now);
+            item.monitor.is_early = false;
         } else {
-            let due = item.monitor.next_call(item.since, interval, timeout);
+            let regular = item.monitor.next_regular_call(item.since, interval, timeout);
+            let due = item.monitor.next_early_call(item.since).map_or(regular, |early| early.min(regular));
             if due > now {
                 base.cx.timers.set_earlier(NodeTimer::Item(at), due);
                 return;
             }
+            item.monitor.is_early = regular > now;
         }
 
         item.monitor.started_at = Some(now);
@@ -141,9 +190,8 @@ impl Items {
 
         let item = self.table.item_mut(at);
         let Some(started_at) = item.monitor.started_at.take() else { return };
-        item.monitor.ended_at = Some(now);
-        item.monitor.failures = if present.is_some() { 0 } else { item.monitor.failures.saturating_add(1) };
-        item.monitor.was_missing = present.map_or(item.monitor.was_missing, |is_present| !is_present);
+        let runs_services = base.cx.config.systems[at.system].hooks.runs_services;
+        let needs_repair = item.monitor.record(present, runs_services, now);
         // The other servers learn of that from this node's facts.
         self.table.facts_dirty |= self.monitor_fault(base, at) != fault_before;
 
@@ -151,8 +199,7 @@ impl Items {
         // item.
         let item = self.table.item_mut(at);
         let is_outdated = item.hooks.alive_started_at.is_some_and(|alive| alive > started_at);
-        let is_missing = present == Some(false);
-        if !is_missing || !is_sole_holder || is_outdated || base.cx.config.checks_pause {
+        if !needs_repair || !is_sole_holder || is_outdated || base.cx.config.checks_pause {
             return;
         }
 
@@ -195,9 +242,10 @@ impl Items {
             return Some(FaultKind::Observe);
         }
 
-        // During a freeze, no call could show that the repair has worked.
-        let is_repaired = item.reason == Reason::Drift && !base.cx.config.checks_pause;
-        (is_repaired && item.monitor.was_missing).then_some(FaultKind::Missing)
+        // During a freeze, no call could show that the item has come up.
+        let is_starting = item.reason == Reason::Drift || item.monitor.since_start == Sighting::MissedEarly;
+        (is_starting && item.monitor.was_missing && !base.cx.config.checks_pause)
+            .then_some(FaultKind::Missing)
     }
 
     /// Returns whether an item is at rest here, and no other server has it or wants it.

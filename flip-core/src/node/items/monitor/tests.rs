@@ -7,10 +7,15 @@ use crate::testing::cluster::{MS, Provider, TestCluster};
 
 /// Starts three servers. The first one has the item of a script, whose moves take `move_ms`.
 fn started(interval: Option<Duration>, move_ms: u64) -> TestCluster {
+    started_with(interval, move_ms, false)
+}
+
+fn started_with(interval: Option<Duration>, move_ms: u64, runs_services: bool) -> TestCluster {
     let mut cluster = TestCluster::fixed_config("abc", |config| {
         let system = &mut config.systems[0];
         system.release = ReleaseMechanism::Hook;
         system.hooks.observe_interval = interval;
+        system.hooks.runs_services = runs_services;
         system.hooks.cool_down = MS(10_000);
         system.hooks.timeout = Some(MS(20_000));
     });
@@ -73,7 +78,7 @@ fn an_item_that_keeps_vanishing_moves() {
 
 #[test]
 fn a_service_that_crashes_after_its_start_moves_soon_and_returns_ever_less_often() {
-    let mut cluster = started(Some(MS(30_000)), 0);
+    let mut cluster = started_with(Some(MS(30_000)), 0, true);
     let mut stays_elsewhere = Vec::new();
     for _ in 0..3 {
         cluster.run_until(|cluster| cluster.state(0) == ItemState::Active);
@@ -91,6 +96,62 @@ fn a_service_that_crashes_after_its_start_moves_soon_and_returns_ever_less_often
         stays_elsewhere.push(cluster.now.since(given_up_at).as_millis().div_ceil(1000));
     }
     assert_eq!(stays_elsewhere, [10, 20, 40]);
+}
+
+/// Moves the item to another server, whose `alive` hook returns although the item is not there.
+fn start_without_effect(cluster: &mut TestCluster) -> usize {
+    command(cluster, Command::Drain { server: "a".to_owned() });
+    cluster.run_until(|cluster| cluster.state(0) == ItemState::Standby && cluster.holders().len() == 1);
+    provider(cluster).routed_to = None;
+    provider(cluster).alive_calls.clear();
+    cluster.holders()[0]
+}
+
+#[test]
+fn an_item_that_starts_slowly_is_reported_but_not_restarted() {
+    let mut cluster = started(Some(MS(30_000)), 0);
+    let holder = start_without_effect(&mut cluster);
+    let is_reported =
+        |cluster: &TestCluster| !cluster.node(0).status(cluster.now).items[0].unhealthy_on.is_empty();
+
+    cluster.run(MS(15_000));
+    assert!(is_reported(&cluster));
+    provider(&mut cluster).routed_to = Some(holder);
+
+    cluster.run(MS(16_000));
+    assert!(!is_reported(&cluster));
+    assert_eq!(provider(&mut cluster).alive_calls, [0; 0]);
+}
+
+#[test]
+fn an_item_that_never_comes_up_is_repaired_once_in_each_interval() {
+    let mut cluster = started(Some(MS(30_000)), 0);
+    start_without_effect(&mut cluster);
+
+    // The interval is shortened by up to a quarter.
+    for _ in 0..2 {
+        let began = cluster.now;
+        cluster.run_until(|cluster| cluster.effects.provider.as_ref().unwrap().routed_to.is_some());
+        assert!(
+            (MS(22_000)..MS(31_000)).contains(&cluster.now.since(began)),
+            "{:?}",
+            cluster.now.since(began)
+        );
+        cluster.run(MS(1000));
+        provider(&mut cluster).routed_to = None;
+    }
+}
+
+#[test]
+fn an_early_call_repairs_an_item_that_has_been_found() {
+    let mut cluster = started(Some(MS(30_000)), 0);
+    let holder = start_without_effect(&mut cluster);
+    provider(&mut cluster).routed_to = Some(holder);
+
+    cluster.run(MS(5000));
+    provider(&mut cluster).routed_to = None;
+    cluster.run(MS(7000));
+    assert_eq!(provider(&mut cluster).routed_to, Some(holder));
 }
 
 #[test]

@@ -42,7 +42,7 @@ pub const MAX_JSON_VALUES: usize = 50_000;
 pub const MAX_LOG_LINE_BYTES: usize = 2048;
 /// Lines of the log that one call may write.
 pub const MAX_LOG_LINES: u32 = 1000;
-/// A released name. `flip.exec` and `flip.http` inherit the deadline of their call.
+/// The default `timeout` of `flip.http`. It leaves a long hook the time to ask another server.
 pub const DEFAULT_IO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest error of a hook, in bytes.
 pub const MAX_ERROR_BYTES: usize = flip_core::internal::text::MAX_QUOTED_BYTES;

@@ -10,7 +10,7 @@ use super::ApiResult;
 type StringPairs = Vec<(String, Vec<u8>)>;
 
 const MAX_STRING_PAIRS: usize = 256;
-const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
+pub(super) const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Returns the bytes of a string or a number.
 pub(super) fn bytes(function: &str, value: &Value) -> ApiResult<Vec<u8>> {
@@ -49,10 +49,9 @@ pub(super) fn field(options: &Table, key: &str) -> ApiResult<Value> {
     options.get::<Value>(key).map_err(|error| error.to_string())
 }
 
-/// Returns the option `timeout`. Without it, only the deadline of the script's call applies.
-pub(super) fn timeout(function: &str, options: Option<&Table>) -> ApiResult<Duration> {
-    let Some(options) = options else { return Ok(MAX_DURATION) };
-    Ok(optional_field(function, options, "timeout", millis)?.unwrap_or(MAX_DURATION))
+/// Returns the option `timeout`, if it is set. The deadline of the script's call applies in any case.
+pub(super) fn timeout(function: &str, options: Option<&Table>) -> ApiResult<Option<Duration>> {
+    options.map_or(Ok(None), |options| optional_field(function, options, "timeout", millis))
 }
 
 /// Parses the option `key` of `function`, unless it is nil.

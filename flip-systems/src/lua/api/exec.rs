@@ -11,7 +11,9 @@ use std::time::Duration;
 use mlua::{BString, Value};
 use tokio::process::Command;
 
-use super::arguments::{bytes, field, optional_field, reject_unknown_keys, string_pairs, timeout};
+use super::arguments::{
+    MAX_DURATION, bytes, field, optional_field, reject_unknown_keys, string_pairs, timeout,
+};
 use super::{ApiContext, ApiResult};
 use crate::lua::limits::MAX_TEXT_BYTES;
 use crate::process::external::last_line;
@@ -88,7 +90,8 @@ fn parse_request(
     }
 
     let launcher = context.shared.launcher(&context.system);
-    Ok(ExecRequest { command, stdin, timeout: timeout("exec", options)?, keeps_tail, launcher })
+    let timeout = timeout("exec", options)?.unwrap_or(MAX_DURATION);
+    Ok(ExecRequest { command, stdin, timeout, keeps_tail, launcher })
 }
 
 /// A name without a slash is left to the search in `PATH`.

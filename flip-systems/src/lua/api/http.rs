@@ -17,7 +17,7 @@ use super::arguments::{
     bytes, field, optional_field, reject_unknown_keys, repeated_string_pairs, text, timeout,
 };
 use super::{ApiContext, ApiResult};
-use crate::lua::limits::{MAX_CONCURRENT_REQUESTS, MAX_TEXT_BYTES};
+use crate::lua::limits::{DEFAULT_IO_TIMEOUT, MAX_CONCURRENT_REQUESTS, MAX_TEXT_BYTES};
 use crate::net::http::{self, HttpError, HttpRequest, HttpResponse};
 
 const OPTIONS: [&str; 13] = [
@@ -124,7 +124,7 @@ fn parse_request(context: &ApiContext, options: &Value) -> ApiResult<HttpRequest
         url: text("http: url", &field(options, "url")?)?,
         headers: optional_field("http", options, "headers", repeated_string_pairs)?.unwrap_or_default(),
         body: optional_field("http", options, "body", bytes)?.unwrap_or_default(),
-        timeout: timeout("http", Some(options))?,
+        timeout: timeout("http", Some(options))?.unwrap_or(DEFAULT_IO_TIMEOUT),
         ca_file: file_option(context, options, "ca_file")?,
         tls_name: optional_field("http", options, "tls_name", text)?,
         accepts_any_certificate: !verify,

@@ -2,6 +2,7 @@
 
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
 
 use super::library::{Folder, run};
 use crate::support::{cloud, tls};
@@ -34,6 +35,18 @@ fn an_error_of_http_has_a_kind() {
             format!("local _, why, kind = flip.try_http({{ {request} }}) return kind == '{kind}', why");
         assert_eq!(run(&text), Ok(()), "{request}");
     }
+}
+
+#[test]
+fn a_silent_server_leaves_a_long_hook_the_time_to_ask_another() {
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", silent.local_addr().unwrap());
+    let text =
+        format!("local _, why, kind = flip.try_http({{ url = '{url}' }}) return kind == 'timeout', why");
+
+    let folder = Folder::new(&[("main", &text)]);
+    let call = flip_systems::lua::ScriptCall { timeout: Duration::from_secs(60), ..folder.call("main") };
+    assert_eq!(folder.run(vec![call]), [Ok(())]);
 }
 
 #[test]

@@ -269,7 +269,7 @@ These fields of the types below need an explanation:
 
 | type | field | meaning |
 | --- | --- | --- |
-| `Request`, `ExecOptions` | `timeout` | How long the request or the program may take. The default is the time that the hook has left. |
+| `Request`, `ExecOptions` | `timeout` | How long the request or the program may take. The default is 10 s for a request, and for a program the time that the hook has left. |
 | `ExecOptions` | `tail` | Keeps the last 1 MiB of a longer output, instead of raising an error. |
 | `Request` | `method` | The default is `GET`. |
 | | `headers` | Each value is a string, or a list of strings to repeat the header. |

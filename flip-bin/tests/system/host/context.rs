@@ -158,7 +158,7 @@ fn a_service_fails_while_the_link_of_its_address_has_no_carrier() {
 
 #[test]
 #[ignore = "interop"]
-fn a_change_restarts_a_unit_and_a_shutdown_does_not_wait_in_a_circle() {
+fn a_change_restarts_a_unit_and_no_stop_of_flip_waits_in_a_circle() {
     let lab = Lab::new(1).unwrap();
     let system = json!({ "alive": "systemd", "down": "systemd", "isolated": "drop", "data": ["app"] });
     let machine = machine_with(&lab, &system);
@@ -169,6 +169,26 @@ fn a_change_restarts_a_unit_and_a_shutdown_does_not_wait_in_a_circle() {
 
     let answer = machine.type_in("flip item set db app unit=app.service").unwrap();
     assert!(answer.contains("this restarts app"), "{answer}");
+    wait(&machine, "systemctl is-active app && flip status");
+
+    // A unit that depends on the item stops with it.
+    machine
+        .write(
+            "/etc/systemd/system/part.service",
+            b"[Unit]\nPartOf=app.service\n[Service]\nExecStart=sleep 900\n",
+        )
+        .unwrap();
+    machine
+        .type_in("systemctl daemon-reload; systemctl start part; timeout 60 systemctl restart flip")
+        .unwrap();
+    wait(&machine, "systemctl is-active app && ! systemctl is-active part && flip status");
+
+    // `flip release` takes the item down for a daemon that is killed while it stops.
+    add_drop_in(&machine, "flip.service", "[Service]\nKillSignal=SIGKILL");
+    machine.type_in("timeout 60 systemctl stop flip && ! systemctl is-active app").unwrap();
+    machine
+        .type_in("rm -r /etc/systemd/system/flip.service.d; systemctl daemon-reload; systemctl start flip")
+        .unwrap();
     wait(&machine, "systemctl is-active app && flip status");
     machine.shut_down().unwrap();
 }

@@ -6,7 +6,7 @@ local MAX_RESTARTS = 3
 -- The share of the time left that a unit gets to stop gracefully when the lease ends.
 local GRACE_SHARE = 0.8
 
-local PROPERTIES = "--property=LoadState,ActiveState,SubState,Result,Job,NRestarts,UnitFileState,ControlPID"
+local PROPERTIES = "--property=LoadState,ActiveState,SubState,Result,Job,NRestarts,UnitFileState,ControlPID,Before"
 
 local function systemctl(unit: string, words: { string }, timeout: number?): (boolean, string)
   local arguments = { "--no-ask-password", table.unpack(words) }
@@ -81,9 +81,26 @@ local function kill(unit: string)
   systemctl(unit, { "kill", "--signal=KILL", `--kill-who={whom}` })
 end
 
+-- Returns whether systemd would stop a unit only after flip's own unit, which is stopping.
+local function waits_for_flip(properties: { [string]: string }): boolean
+  local _, cgroups = pcall(flip.read, "/proc/self/cgroup")
+  local own_unit = string.match(cgroups or "", "/([^/\n]+%.service)\n")
+  if not own_unit or not table.find(string.split(properties.Before or "", " "), own_unit) then
+    return false
+  end
+  return has_job(show(own_unit))
+end
+
 local function stop(unit: string)
-  -- At a shutdown, the unit's stop is queued already, and may be ordered after that of flip, which waits for this hook.
-  local words = if has_job(show(unit)) then { "stop", "--job-mode=ignore-dependencies" } else { "stop" }
+  local properties = show(unit)
+  local is_queued = has_job(properties)
+  if not is_queued and waits_for_flip(properties) then
+    -- This also stops the units that depend on it, which the next command would leave running.
+    is_queued = systemctl(unit, { "stop", "--no-block" })
+  end
+
+  -- A queued stop, as at a shutdown, may be ordered after that of flip, which waits for this hook.
+  local words = if is_queued then { "stop", "--job-mode=ignore-dependencies" } else { "stop" }
 
   -- Only a timeout raises an error.
   if flip.reason == "lease_lost" and not pcall(systemctl, unit, words, flip.time_left() * GRACE_SHARE) then

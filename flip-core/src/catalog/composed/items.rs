@@ -22,7 +22,7 @@ use crate::catalog::effective::EffectiveEntries;
 use crate::catalog::entry::{CatalogKey, LamportStamp};
 use crate::catalog::local::LocalSettings;
 use crate::catalog::store::Catalog;
-use crate::config::{ItemList, ModelItem, bounds};
+use crate::config::{ItemList, ItemProperty, ModelItem, bounds};
 
 /// The changed items, loaded without the others.
 #[derive(Default)]
@@ -64,6 +64,11 @@ impl ComposedModel {
             };
             let mut items = splice_items(&system.items, self.file_item_counts[at]?, patch, new_items, born)?;
             if items.len() > bounds::ITEMS {
+                return None;
+            }
+
+            // The default of `lease` depends on whether there are leased items.
+            if items.has_any(ItemProperty::Leased) != system.items.has_any(ItemProperty::Leased) {
                 return None;
             }
 

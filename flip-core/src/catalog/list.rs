@@ -12,6 +12,7 @@ use super::effective::{EffectiveEntries, EffectiveSystem};
 use super::entry::CatalogKey;
 use super::file::parse_value;
 use super::store::Catalog;
+use super::votes::VOTERS_KEY;
 use crate::base::id::{ServerHash, ShortId};
 
 /// The whole catalog, as one server knows it, without removed entries.
@@ -152,7 +153,7 @@ impl Catalog {
         Listing {
             version: self.file().version,
             hash: (!self.file().is_empty()).then(|| format!("{:016x}", self.file().hash)),
-            cluster: lister.value(&CatalogKey::Cluster, &effective.cluster),
+            cluster: lister.cluster(),
             servers: servers.collect(),
             systems: effective.systems.iter().map(|system| lister.system(system)).collect(),
             others: self.list_conflicting_files(|server| lister.server_name(server)),
@@ -170,6 +171,17 @@ struct Lister<'a> {
 }
 
 impl Lister<'_> {
+    fn cluster(&self) -> ListedValue {
+        let mut listed = self.value(&CatalogKey::Cluster, &self.effective.cluster);
+        if let Some(settings) = listed.value.as_object_mut() {
+            match self.catalog.requested_voters() {
+                Some(voters) => settings.insert(VOTERS_KEY.to_owned(), voters.into()),
+                None => settings.shift_remove(VOTERS_KEY),
+            };
+        }
+        listed
+    }
+
     fn system(&self, system: &EffectiveSystem) -> ListedSystem {
         ListedSystem {
             name: system.name.clone(),

@@ -25,7 +25,7 @@ use crate::base::id::ShortId;
 use crate::base::{limits, quorum};
 use crate::config::VOTES;
 
-const VOTERS_KEY: &str = "voters";
+pub(super) const VOTERS_KEY: &str = "voters";
 
 impl CatalogTransaction {
     /// Sets the voting state of a new server. `votes` is its setting of that name, if it has one.
@@ -221,6 +221,19 @@ impl Catalog {
             return None;
         }
         Some((id, value.get(VOTES)?.as_bool()?))
+    }
+
+    /// Returns the list `voters` for a file that asks for the same votes as this catalog; none if a
+    /// file without that key does. The stored list would not do: it is often flip's own bookkeeping,
+    /// and lacks the promised votes, so a file with it would take these away.
+    pub(super) fn requested_voters(&self) -> Option<Vec<String>> {
+        let mut voters = self.listed_voters()?;
+        let mut others = self.server_ids();
+        others.retain(|id| !voters.contains(id));
+        voters.extend(others.extract_if(.., |id| self.promises_vote(id)));
+
+        let is_default = !self.file_lists_voters() && others.iter().all(|id| self.has_spare_vote_note(id));
+        (!is_default).then_some(voters)
     }
 
     fn cluster_settings(&self) -> Map<String, Value> {

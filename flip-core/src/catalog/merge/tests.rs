@@ -323,12 +323,26 @@ fn a_new_server_votes_once_it_runs_unless_the_file_lists_the_voters() {
     let mut unlisted = with_fourth(Value::Null);
     unlisted.as_object_mut().unwrap().remove("voters");
     cluster.load("a", &unlisted);
-    assert_eq!(cluster.running()["voters"], json!(["a", "b", "c"]));
+    assert_eq!(cluster.running().get("voters"), None);
     assert!(cluster.catalog.promises_vote("d") && cluster.catalog.file_lists_server("d"));
     assert_eq!(cluster.differences(&unlisted), [""; 0]);
 
     cluster.load("a", &with_fourth(json!(["a", "b", "c"])));
     assert!(!cluster.catalog.promises_vote("d") && cluster.catalog.file_lists_voters());
+}
+
+#[test]
+fn an_export_asks_for_the_votes_that_somebody_has_asked_for() {
+    let add = |id: &str, value: Value| json!({"set_server": {"id": id, "value": value, "new": true}});
+    let mut cluster = Cluster::new(&file(|_| ()));
+    cluster.command(add("d", json!({"ip": "10.0.0.4"})));
+    assert_eq!(cluster.running().get("voters"), None);
+
+    cluster.load("d", &cluster.running());
+    assert!(cluster.catalog.promises_vote("d") && !cluster.catalog.file_lists_voters());
+
+    cluster.command(json!({"change_server": {"id": "a", "change": {"votes": false}}}));
+    assert_eq!(cluster.running()["voters"], json!(["b", "c", "d"]));
 }
 
 #[test]

@@ -153,8 +153,8 @@ impl Observer<'_> {
         absent
     }
 
-    /// Returns the running servers that await promotion to voter, while the voter set is too small
-    /// to tolerate a failure.
+    /// Returns the running servers that await promotion to voter, or the command for it, while the
+    /// voter set is too small to tolerate a failure.
     fn pending_voters(&self) -> Vec<(usize, StandbyObstacle)> {
         let LowerLayers { cx, members, .. } = self.base;
         if cx.config.voters.len() >= AUTO_VOTER_TARGET {
@@ -163,7 +163,13 @@ impl Observer<'_> {
 
         let pending = self.cluster.pending_voters(cx);
         let up = pending.iter().filter(|server| members.view.is_up(**server));
-        up.map(|server| (*server, StandbyObstacle::fault("becomes a voter in a few seconds"))).collect()
+        let promised = up.map(|server| (*server, StandbyObstacle::fault("becomes a voter in a few seconds")));
+
+        let unused = self.cluster.unused_voters(self.base).into_iter().map(|server| {
+            let command = format!("flip server set {} votes=true", cx.server_name(server));
+            (server, StandbyObstacle::fault(format!("has no vote; run `{command}`")))
+        });
+        promised.chain(unused).collect()
     }
 
     /// Phrases the line about items that have no standby for the same reasons.
@@ -314,7 +320,7 @@ impl Observer<'_> {
         let exposures = groups.into_iter().map(|((kind, holder), names)| {
             let subject = format!("{} on {}", join_first_names(&names), cx.server_name(holder));
             let text = if kind == FaultKind::Missing {
-                format!("`observe` did not find {subject}, so flip has run `alive` again; see the log there")
+                format!("`observe` did not find {subject}, although `alive` has run; if that lasts, see the log there")
             } else {
                 format!(
                     "`observe` keeps failing for {subject}, so a failure would go unnoticed; the log there has \

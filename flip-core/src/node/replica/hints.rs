@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use crate::base::id::ServerHash;
 use crate::base::quorum::majority;
 use crate::catalog::{Catalog, Edit, EntryChanges, PER_HOST_INTERFACE_HINT, describe_changes_by_server};
-use crate::config::Model;
+use crate::config::{Model, VOTES};
 use crate::io::Command;
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
@@ -66,6 +66,7 @@ impl ReplicaManager {
         if let Some(hint) = outgrown_quorum_hint(&base.cx.config, &replica.catalog) {
             hints.push(hint);
         }
+        hints.extend(self.unused_voters(base).into_iter().map(|server| unused_voter_hint(&base.cx, server)));
         for at in base.cx.config.unplaceable_items().take(MAX_HINTS_PER_KIND) {
             let system = &base.cx.config.systems[at.system];
             hints.push(no_eligible_server_hint(&system.name, &system.items[at.item].name));
@@ -155,6 +156,16 @@ fn outgrown_quorum_hint(config: &Model, catalog: &Catalog) -> Option<OperatorHin
         OperatorHint::new(problem)
             .act("remove `quorum` from the config file, raise its `version`, and run `flip reload`"),
     )
+}
+
+fn unused_voter_hint(cx: &Ctx, server: usize) -> OperatorHint {
+    let id = cx.server_name(server);
+    let problem =
+        format!("{id} has no vote because `voters` does not list it, and a safe failover needs three voters");
+
+    let change = Map::from_iter([(VOTES.to_owned(), true.into())]);
+    let command = Command::from_edits(vec![Edit::ChangeServer { id, change }], false);
+    OperatorHint::new(problem).run(StepPrecondition::Wish("to let it vote".into()), command)
 }
 
 fn no_eligible_server_hint(system: &str, item: &str) -> OperatorHint {

@@ -12,8 +12,9 @@ use std::collections::BTreeSet;
 use crate::base::id::ServerHash;
 use crate::base::{limits, quorum};
 use crate::catalog::Edit;
-use crate::config::Model;
+use crate::config::{Model, Server};
 use crate::node::channel::ctx::Ctx;
+use crate::node::items::base::LowerLayers;
 use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange, agreement};
 
 impl Replica {
@@ -96,6 +97,26 @@ impl ReplicaManager {
     /// Returns the servers that are to get a vote, ascending.
     pub(crate) fn pending_voters(&self, cx: &Ctx) -> Vec<usize> {
         self.replica.pending_voters(&cx.config)
+    }
+
+    /// Returns the running servers that lack a vote only because the config file lists the voters,
+    /// if the cluster has too few voters to tolerate a failure, and would have enough with these.
+    pub(crate) fn unused_voters(&self, base: &LowerLayers) -> Vec<usize> {
+        let (config, catalog) = (&base.cx.config, &self.replica.catalog);
+        let lacking = limits::AUTO_VOTER_TARGET.saturating_sub(config.voters.len());
+        if lacking == 0 || !catalog.file_lists_voters() {
+            return Vec::new();
+        }
+
+        let founding = self.replica.agreement.agreed_voters.as_ref().map(|agreed| agreed.founding);
+        let is_unused = |server: &usize| {
+            let Server { id, retired, .. } = &config.servers[*server];
+            let is_decided = catalog.promises_vote(id)
+                || founding.is_some_and(|it| catalog.desired_vote(id, it).is_some());
+            base.members.view.is_up(*server) && !retired && !config.voters.contains(server) && !is_decided
+        };
+        let unused: Vec<_> = (0..config.servers.len()).filter(is_unused).take(lacking).collect();
+        if unused.len() == lacking { unused } else { Vec::new() }
     }
 }
 

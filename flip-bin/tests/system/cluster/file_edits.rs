@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use flip_core::status::Status;
-use flip_tests::local::{Local, name};
+use flip_tests::local::{Local, free_port, name};
 use serde_json::{Map, Value, json};
 
 use crate::support::{TIMEOUT, flip};
@@ -146,6 +146,43 @@ fn a_server_that_returns_with_an_outdated_edit_does_not_undo_a_command() {
     servers.flip(1, &["reload"], 0);
     servers.await_items(&["x"]);
     assert!(has_command(&servers));
+}
+
+#[test]
+#[ignore = "system"]
+fn a_server_that_starts_with_an_export_gets_its_promised_vote() {
+    let mut servers = Servers::start(2028);
+    servers.flip(0, &["server", "remove", "c"], 0);
+    servers.local.wait(2).unwrap();
+    std::fs::remove_dir_all(servers.local.state_dir().join("c")).unwrap();
+
+    servers.flip(0, &["server", "add", "c", &format!("127.0.0.1:{}", free_port())], 0);
+    let export = servers.local.command_about(0, &["export"]).output().unwrap();
+    let mut file: Value = serde_json::from_slice(&export.stdout).unwrap();
+    assert_eq!(file.get("voters"), None);
+
+    // The new item shows when the file has been merged.
+    file["cluster"]["system"]["items"]["data"] = json!(["x", "y"]);
+    std::fs::write(servers.path(2), file.to_string()).unwrap();
+    servers.boot(2);
+    servers.await_items(&["x", "y"]);
+    servers.local.until_all(3, TIMEOUT, |status| super::voters::voters(status).len() == 3);
+}
+
+#[test]
+#[ignore = "system"]
+fn a_pair_with_a_quorum_of_one_takes_a_reload_while_the_peer_is_down() {
+    let extra = Map::from_iter([("edition".to_owned(), json!(2028)), ("quorum".to_owned(), json!(1))]);
+    let mut local = Local::prepare(flip(), 2, 0, &["x"], extra).unwrap();
+    (0..2).for_each(|n| local.start(n).unwrap());
+    local.until_all(2, TIMEOUT, Status::healthy);
+    local.kill(1).unwrap();
+
+    let file = std::fs::read_to_string(local.config()).unwrap();
+    std::fs::write(local.config(), file.replace(r#""x""#, r#""x", "y""#)).unwrap();
+    let reload = local.command_about(0, &["reload"]).output().unwrap();
+    let said = String::from_utf8_lossy(&reload.stdout);
+    assert!(reload.status.success() && said.contains("warning: until b"), "{reload:?}");
 }
 
 #[test]

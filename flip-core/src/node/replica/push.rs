@@ -5,7 +5,8 @@
 //! 2. A receiver queues the entries (`receive`), and acknowledges them once they are on its
 //!    disk. If it has a later edit of the same entry, it answers that the push is *beaten* instead.
 //! 3. The *waiters*, the requesters of the edit, are answered once a majority of the voters has
-//!    acknowledged the push (`answer_if_acknowledged`), or when their deadline has passed.
+//!    acknowledged the push (`answer_if_acknowledged`), or when their deadline has passed. With a
+//!    `quorum` below the majority, that quorum is enough while the other voters are down.
 //! 4. The push is repeated until all servers have acknowledged it, or until its attempts have run
 //!    out and nobody waits. A server that has missed it pulls the entries later (`exchange`).
 
@@ -18,7 +19,7 @@ use crate::base::id::ServerHash;
 use crate::base::time::Time;
 use crate::base::{limits, quorum};
 use crate::catalog::disk::size_of_entry;
-use crate::catalog::{CatalogEntry, HomeKey};
+use crate::catalog::{CatalogEntry, CatalogKey, HomeKey};
 use crate::interface::{CommandFailure, FailureKind};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
@@ -298,10 +299,14 @@ impl ReplicaManager {
         let caveats = describe_caveats(&base.cx, push, &older);
         let changes_voters =
             base.cx.voting.set().is_some() && push.entries.iter().any(agreement::concerns_voters);
+        let minority = describe_minority(base, push, acks).filter(|_| acks < needed);
 
         let replica = &mut self.replica;
         let Some(push) = replica.pushes.by_id.get_mut(&id) else { return };
-        let waiters = if acks >= needed { std::mem::take(&mut push.waiters) } else { Vec::new() };
+        let is_done = |waiter: &mut EditWaiter| {
+            acks >= needed || (minority.is_some() && waiter.requester.is_external())
+        };
+        let waiters: Vec<_> = push.waiters.extract_if(.., is_done).collect();
         // Even if all servers of the new config have acknowledged, the waiters may still need the
         // acknowledgement of a removed voter.
         if is_acked_by_all && push.waiters.is_empty() {
@@ -309,7 +314,12 @@ impl ReplicaManager {
         }
 
         for mut waiter in waiters {
-            waiter.description += &format!(" (saved on a majority of {voters} voters){caveats}");
+            waiter.description += &match &minority {
+                Some(warning) => {
+                    format!(" (saved on {acks} of {voters} voters){caveats}; warning: {warning}")
+                }
+                None => format!(" (saved on a majority of {voters} voters){caveats}"),
+            };
             // An operator's change of the voters is answered only when the voters have agreed on
             // it. Joining servers and this node's own requests do not wait for that.
             if changes_voters && matches!(waiter.requester, Requester::Command(_)) {
@@ -368,6 +378,27 @@ fn push_backoff(base: &LowerLayers, push: &EntryPush) -> Duration {
     let entries = push.entries.len();
     let long_entries = if entries > limits::MAX_SMALL_CONFIG_ITEMS { entries as u32 } else { 0 };
     PUSH_BACKOFF * factor + PER_ENTRY_PUSH_BACKOFF * long_entries * base.members.overload_factor(&base.cx)
+}
+
+/// Returns a warning if the config lets the `acks` voters that have stored a push act without a
+/// majority, as in a pair with `"quorum": 1`, and all other voters are down.
+fn describe_minority(base: &LowerLayers, push: &EntryPush, acks: usize) -> Option<String> {
+    let LowerLayers { cx, members, .. } = base;
+    let is_quorum = (cx.config.quorum..quorum::majority(cx.config.voters.len())).contains(&acks);
+    // The cluster's settings mostly change for other reasons than their list of voters.
+    let is_about_vote =
+        |entry: &CatalogEntry| entry.0 != CatalogKey::Cluster && agreement::concerns_voters(entry);
+    let changes_voters = push.former_voters.is_some() || push.entries.iter().any(is_about_vote);
+    if !is_quorum || !members.has_quorum || changes_voters {
+        return None;
+    }
+
+    let missing: Vec<_> =
+        cx.other_voters().filter(|voter| !push.acked_by.contains(&cx.hash_of(*voter))).collect();
+    missing.iter().all(|voter| members.is_gone(*voter)).then(|| {
+        let ids = cx.ids(&missing).join(" and ");
+        format!("until {ids} can be reached again, the change is lost if this server loses its disk")
+    })
 }
 
 /// Describes where a stored push does not take effect as usual. `older` are the servers that are up

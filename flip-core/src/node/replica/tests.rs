@@ -5,6 +5,7 @@ mod concurrent;
 mod joins;
 mod leases;
 mod names;
+mod pairs;
 mod places;
 mod restarts;
 mod returns;

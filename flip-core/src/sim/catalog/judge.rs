@@ -16,7 +16,7 @@ pub(super) struct AcknowledgedEdit {
     record: CatalogRecord,
     /// The host that acknowledged it.
     host: usize,
-    /// True if the request was for this host's disk only.
+    /// True if it is on no majority: the request was for this host's disk only, or `quorum` is less.
     local: bool,
     /// When it was requested, and when it was acknowledged.
     since: Time,
@@ -101,14 +101,15 @@ impl SimWorld {
             let kept = |host: &usize| has_or_later(&disks[*host], (&key, &record), made);
             let kept: Vec<_> = (0..disks.len()).filter(kept).collect();
             let there = |host: &usize| kept.contains(host) || lost.contains(host);
-            let enough = voters.iter().filter(|host| there(host)).count() >= quorum;
-            if !there(&index) || !local && !enough {
+            let copies = voters.iter().filter(|host| there(host)).count();
+            if !there(&index) || !local && copies < quorum {
                 wrong.push(format!(
                     "n{index} acknowledges {record:?} of {key}, which is on the disks of n{kept:?} only"
                 ));
             }
             // Two majorities share a server, which would have reported that the other record
-            // counts.
+            // counts. Two halves of a pair with `"quorum": 1` do not.
+            let local = local || copies < quorum::majority(voters.len());
             let before = catalogs.acknowledged.iter().find(|acked| {
                 !local
                     && !acked.local

@@ -51,11 +51,13 @@ async fn main() -> Result<(), Error> {
     let (log, _flush_on_drop) = tracing_appender::non_blocking(std::io::stderr());
     tracing_subscriber::fmt().with_writer(log).init();
 
-    let cluster = Cluster::builder("billing", var("SECRET")?)
-        .bind(var("ADDR")?)
-        .seeds(var("SEEDS")?.split(','))
-        .join()
-        .await?;
+    let seeds = var("SEEDS")?;
+    if seeds.trim_matches([',', ' ']).is_empty() {
+        return Err("SEEDS is empty, so each process would be alone".into());
+    }
+
+    let cluster =
+        Cluster::builder("billing", var("SECRET")?).bind(var("ADDR")?).seeds(seeds.split(',')).join().await?;
 
     cluster.system("billing").run(|lease| async move { bill(&lease).await }).await?;
     cluster.leave_on_signal().await?;

@@ -14,9 +14,14 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     // The log says why a join has to wait.
     tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(std::io::stderr).init();
 
+    let seeds = var("SEEDS")?;
+    if seeds.trim_matches([',', ' ']).is_empty() {
+        return Err("SEEDS is empty, so each process would be alone".into());
+    }
+
     let cluster = flip::Cluster::builder("chat", var("SECRET")?)
         .bind(var("ADDR")?)
-        .seeds(var("SEEDS")?.split(','))
+        .seeds(seeds.split(','))
         .tag("http", 8080)
         .join()
         .await?;

@@ -133,10 +133,15 @@ fn optional_var(name: &str) -> Option<String> {
 
 /// Joins the cluster, and offers to serve shards. The others forward requests to `http`.
 async fn join(http: SocketAddr) -> Result<Shop, Error> {
+    let seeds = var("SEEDS")?;
+    if seeds.trim_matches([',', ' ']).is_empty() {
+        return Err("SEEDS is empty, so each process would be alone".into());
+    }
+
     let mut builder = Cluster::builder("shop", var("SECRET")?)
         .also_accept(optional_var("ALSO_ACCEPT").unwrap_or_default())
         .bind(var("ADDR")?)
-        .seeds(var("SEEDS")?.split(','))
+        .seeds(seeds.split(','))
         .tag("http", http);
     if let Some(zone) = optional_var("ZONE") {
         builder = builder.zone(zone);

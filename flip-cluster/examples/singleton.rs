@@ -4,9 +4,14 @@ use std::env::var;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let seeds = var("SEEDS")?;
+    if seeds.trim_matches([',', ' ']).is_empty() {
+        return Err("SEEDS is empty, so each process would be alone".into());
+    }
+
     let cluster = flip::Cluster::builder("chat", var("SECRET")?)
         .bind(var("ADDR")?)
-        .seeds(var("SEEDS")?.split(','))
+        .seeds(seeds.split(','))
         .join()
         .await?;
     cluster.singleton("billing", lead).await?;

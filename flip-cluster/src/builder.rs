@@ -116,7 +116,8 @@ impl Builder {
     }
 
     /// Sets where to find the cluster: addresses or DNS names, with port 2200 unless they have one.
-    /// All addresses of a name count. Give every process the same list.
+    /// All addresses of a name count. Give every process the same list. An empty one is logged as a
+    /// warning, because each process would lead a cluster of its own.
     ///
     /// If no seed is in a cluster, the seeds bootstrap one by a vote. Without seeds, the process
     /// bootstraps one alone; [`Cluster::local`] does that faster. **Use three seeds or a
@@ -126,6 +127,7 @@ impl Builder {
     pub fn seeds(mut self, seeds: impl IntoIterator<Item: Display>) -> Self {
         self.0.seeds = seeds.into_iter().map(|seed| seed.to_string().trim().to_owned()).collect();
         self.0.seeds.retain(|seed| !seed.is_empty());
+        self.0.has_empty_seed_list = self.0.seeds.is_empty();
         self
     }
 

@@ -19,9 +19,14 @@
 //!
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let seeds = var("SEEDS")?;
+//!     if seeds.trim_matches([',', ' ']).is_empty() {
+//!         return Err("SEEDS is empty, so each process would be alone".into());
+//!     }
+//!
 //!     let cluster = flip::Cluster::builder("chat", var("SECRET")?)
 //!         .bind(var("ADDR")?)
-//!         .seeds(var("SEEDS")?.split(','))
+//!         .seeds(seeds.split(','))
 //!         .tag("http", 8080)
 //!         .join().await?;
 //!

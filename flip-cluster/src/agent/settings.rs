@@ -35,6 +35,8 @@ pub(crate) struct Settings {
     pub(crate) bind: String,
     pub(crate) advertise: Option<String>,
     pub(crate) seeds: Vec<String>,
+    /// True if `Builder::seeds` was given none, as by an empty environment variable.
+    pub(crate) has_empty_seed_list: bool,
     pub(crate) expect: Option<usize>,
     pub(crate) id: Option<String>,
     pub(crate) tags: BTreeMap<String, String>,

@@ -5,7 +5,7 @@ use std::future::pending;
 use flip::{Builder, Cluster, Error, ErrorKind, Lease, Shard};
 use tokio::time::timeout;
 
-use crate::support::{Judge, SEEDS, join_all, member, network, secs};
+use crate::support::{Judge, SEEDS, Warnings, join_all, member, network, secs};
 
 #[track_caller]
 fn assert_error<T: std::fmt::Debug>(result: Result<T, Error>, kind: ErrorKind, text: &str) {
@@ -34,6 +34,15 @@ async fn wrong_settings_are_refused_before_anything_is_sent() {
     for (builder, text) in table {
         assert_error(timeout(secs(5), builder.join()).await.expect(text), ErrorKind::InvalidInput, text);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_list_of_seeds_bootstraps_alone_with_a_warning() {
+    let (net, warnings) = (network(1), Warnings::collect());
+    let cluster = member(&net, 1).seeds("".split(',')).join().await.unwrap();
+
+    assert_eq!(cluster.members().len(), 1);
+    assert!(warnings.text().contains("the list of seeds is empty"), "{}", warnings.text());
 }
 
 #[tokio::test(start_paused = true)]

@@ -45,3 +45,12 @@ fn a_leader_leaves_on_sigterm_and_another_follows_with_a_higher_token() {
 
     until("the next leader", TIMEOUT, String::new, || highest_token() > token_of(leader));
 }
+
+#[test]
+fn an_empty_list_of_seeds_is_refused() {
+    for seeds in ["", ", ,"] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_example-singleton"));
+        let output = command.env("SECRET", KEY).env("SEEDS", seeds).env_remove("ADDR").output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stderr).contains("SEEDS is empty"), "{output:?}");
+    }
+}

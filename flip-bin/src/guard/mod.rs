@@ -48,6 +48,14 @@ pub fn encode_heartbeat(deadline: Option<Time>) -> Heartbeat {
 
 /// Starts a guard for this process. Returns the socket for its heartbeats.
 pub fn spawn_for_daemon(files: &GuardFiles, lease: &LeaseFile, log: LogFormat) -> io::Result<UnixStream> {
+    if rustix::process::getpid().is_init() {
+        // The kernel kills all other processes with it, and ignores their SIGKILL.
+        tracing::warn!(
+            "flip is PID 1, so nothing runs `down` if it dies or hangs: a `drop` service outside of this container \
+             may then run twice"
+        );
+    }
+
     let (ours, theirs) = UnixStream::pair()?;
     ours.set_nonblocking(true)?;
 

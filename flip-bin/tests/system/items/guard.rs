@@ -5,6 +5,7 @@ use std::path::Path;
 
 use flip_core::event::ItemState;
 use flip_core::status::Status;
+use flip_tests::lab::{Lab, Scratch, Who};
 use flip_tests::local::Local;
 use flip_tests::until::until;
 use rustix::process::{Pid, Signal, kill_process};
@@ -180,4 +181,24 @@ fn a_stop_that_loses_its_renewals_is_cut_short_and_then_gets_its_time() {
     assert!(cluster.local.wait(0).unwrap().success(), "{}", cluster.local.log(0));
     assert!(cluster.local.log(0).contains("lease is expiring"), "{}", cluster.local.log(0));
     assert_eq!(cluster.read("calls"), "alive a, down a, ");
+}
+
+#[test]
+#[ignore = "system"]
+fn a_daemon_that_is_pid_1_says_that_it_has_no_guard() {
+    let system = json!({ "alive": "/bin/true", "down": "/bin/true", "isolated": "drop", "data": ["x"] });
+    let extra = json!({ "cluster": { "system": { "items": system } } });
+    let local = Local::prepare(flip(), 1, 0, &[], extra.as_object().unwrap().clone()).unwrap();
+
+    let lab = Lab::new(1).unwrap();
+    let logs = Scratch::new().unwrap();
+    let mut daemon = lab.command(Who::Host(0), "unshare").unwrap();
+    daemon
+        .args(["--pid", "--fork", "--kill-child", "--mount-proc"])
+        .arg(flip())
+        .args(["--id", "a", "--config"]);
+    daemon.arg(local.config()).arg("--state-dir").arg(local.state_dir()).stderr(logs.log("a").unwrap());
+    let _daemon = lab.spawn(daemon).unwrap();
+
+    until("the warning", TIMEOUT, || logs.read("a"), || logs.read("a").contains("flip is PID 1"));
 }

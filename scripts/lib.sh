@@ -7,6 +7,9 @@ if ! command -v cargo >/dev/null && [[ -x "${CARGO_HOME:-${HOME:-}/.cargo}/bin/c
     export PATH="${CARGO_HOME:-${HOME:-}/.cargo}/bin:$PATH"
 fi
 
+# An incremental build takes a fifth longer the first time. `scripts/test CRATE`, which is for the edit loop, turns it on.
+export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
+
 MIN_RUST=1.88
 # The commits that count as releases: the last one, and those before it.
 # shellcheck disable=SC2034

@@ -159,7 +159,7 @@ impl Balancer {
         self.former_homes.retain(|_, home| base.cx.server_with(*home).is_some_and(expects_items));
 
         // No placement follows when a lost item is served again.
-        if !self.trials.is_empty() {
+        if self.trials.bars_any_member() {
             base.cx.timers.set_earlier(NodeTimer::Balance, base.cx.now + MAX_COLLECT_DELAY);
         }
     }

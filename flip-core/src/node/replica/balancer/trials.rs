@@ -66,8 +66,9 @@ impl Trials {
         });
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.by_item.is_empty()
+    /// Returns whether some member waits for a lost item to be served again.
+    pub(super) fn bars_any_member(&self) -> bool {
+        self.by_item.values().any(|trial| self.has_lost_too_many(trial.member))
     }
 
     /// Returns the member from which a trial has taken an item.

@@ -44,9 +44,8 @@ fn a_new_built_in_script_is_listed_also_below_another_script() {
         .unwrap();
     std::fs::write(scripts.path().join("ocf.lua"), "return true").unwrap();
 
-    let system =
-        |script: &str| json!({ "alive": script, "down": "memory_down", "isolated": "keep", "data": [] });
-    let systems = json!({ "units": system("systemd"), "more": system("extended"), "own": system("ocf") });
+    let system = |script: &str| json!({ "alive": script, "down": script, "isolated": "keep", "data": [] });
+    let systems = json!({ "items": system("systemd"), "more": system("extended"), "own": system("ocf") });
     let top = Map::from_iter([
         ("scripts_dir".to_owned(), json!(scripts.path())),
         ("cluster".to_owned(), json!({ "system": systems })),
@@ -57,5 +56,5 @@ fn a_new_built_in_script_is_listed_also_below_another_script() {
     let text = String::from_utf8(check.arg("--config").arg(local.config()).output().unwrap().stderr).unwrap();
     let is_listed =
         |system: &str| text.contains(&format!("cluster.system.{system}.alive with the built-in script"));
-    assert_eq!(["units", "more", "own"].map(is_listed), [true, true, false], "{text}");
+    assert_eq!(["items", "more", "own"].map(is_listed), [true, true, false], "{text}");
 }

@@ -193,5 +193,10 @@ fn the_release_loads_the_configs_that_the_guard_passes_and_no_others() {
 
     println!("the guard passes {passed_count} variants, and holds back {held_back_count}");
     assert!(wrong.is_empty(), "correct `config::releases`: {wrong:#?}");
-    assert!(passed_count > 150 && held_back_count > 15, "too few of the variants are valid");
+    assert!(passed_count > 150, "too few of the variants are valid");
+    // The last release may know every key.
+    assert!(
+        held_back_count > 15 || COMMITS.last() == Some(&&*commit),
+        "too few of the variants are held back"
+    );
 }

@@ -4,6 +4,7 @@ mod checks;
 mod drain;
 mod first;
 mod guard;
+mod observe;
 mod policies;
 mod run;
 mod run_page;

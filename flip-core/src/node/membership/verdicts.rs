@@ -277,6 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "sim"]
     fn a_rumour_reaches_each_of_many_servers() {
         const SERVERS: usize = 300;
         let mut rng = StdRng::seed_from_u64(1);

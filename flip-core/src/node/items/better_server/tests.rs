@@ -44,6 +44,7 @@ fn time_until_takeover(cluster: &mut TestCluster) -> Duration {
 }
 
 #[test]
+#[ignore = "sim"]
 fn a_check_that_fails_and_recovers_everywhere_moves_nothing() {
     for (rise, delay) in [1, 3].into_iter().flat_map(|rise| DELAYS.map(|delay| (rise, delay))) {
         let mut cluster = started(|config| config.systems[0].items[0].checks[0].rise = rise);

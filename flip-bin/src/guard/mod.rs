@@ -52,7 +52,7 @@ pub fn spawn_for_daemon(files: &GuardFiles, lease: &LeaseFile, log: LogFormat) -
         // The kernel kills all other processes with it, and ignores their SIGKILL.
         tracing::warn!(
             "flip is PID 1, so nothing runs `down` if it dies or hangs: a `drop` service outside of this container \
-             may then run twice"
+             may then run twice; for such a service, run flip on the host"
         );
     }
 

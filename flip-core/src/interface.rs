@@ -50,8 +50,8 @@ pub enum NodeInput<'a> {
     /// The operator or the program vouches that no cluster runs at the seeds that do not answer.
     /// That applies to the force that follows.
     VouchForSeeds,
-    /// Another config file waits for the answer to a reload. So that reload does not wait for hooks,
-    /// which the other file may be about to correct.
+    /// Another config file waits for the answer to a reload. So that reload does not wait for
+    /// hooks, which the other file may be about to correct.
     FileQueued,
     /// Another config of the same cluster, for a node without a catalog.
     Config(Arc<Model>),

@@ -126,8 +126,8 @@ impl ConfigReloader {
         Some(self.preview(&applied, text, options).await)
     }
 
-    /// Waits for a reload that is running. That one must not wait for a hook that hangs, because this
-    /// file may be the correction.
+    /// Waits for a reload that is running. That one must not wait for a hook that hangs, because
+    /// this file may be the correction.
     async fn lock_applied(&self) -> tokio::sync::MutexGuard<'_, AppliedFiles> {
         let mut lock = pin!(self.applied.lock());
         loop {

@@ -48,7 +48,8 @@ pub(crate) trait BalanceSource {
     fn stage(&self, server: usize) -> MemberStage;
     /// Returns whether a server fails an item that another one may be able to serve.
     fn is_suspect(&self, server: usize) -> bool;
-    /// Returns whether too many items that a server was given on probation are served nowhere since.
+    /// Returns whether too many items that a server was given on probation are served nowhere
+    /// since.
     fn has_lost_too_many(&self, server: usize) -> bool;
     fn pace(&self) -> Pace;
 }

@@ -224,8 +224,8 @@ impl Catalog {
     }
 
     /// Returns the list `voters` for a file that asks for the same votes as this catalog; none if a
-    /// file without that key does. The stored list would not do: it is often flip's own bookkeeping,
-    /// and lacks the promised votes, so a file with it would take these away.
+    /// file without that key does. The stored list would not do: it is often flip's own
+    /// bookkeeping, and lacks the promised votes, so a file with it would take these away.
     pub(super) fn requested_voters(&self) -> Option<Vec<String>> {
         let mut voters = self.listed_voters()?;
         let mut others = self.server_ids();

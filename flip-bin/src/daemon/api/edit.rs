@@ -46,8 +46,8 @@ pub struct EditRequestBody {
     #[serde(default)]
     pub allow_unserved: bool,
     /// The time to wait until a majority has saved the edits and their items are served again, in ms:
-    /// 1 to 60000. By default 10000, and for the items also the `timeout` of their `down` and `alive`
-    /// hooks.
+    /// 1 to 60000. By default 10000, and for the items also the `timeout` of their `down` and
+    /// `alive` hooks.
     pub timeout_ms: Option<u64>,
 }
 

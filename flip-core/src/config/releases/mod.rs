@@ -1,6 +1,6 @@
-//! Records which release of flip introduced each config key, each form of a value, and each built-in
-//! script and its settings. A server with an older release cannot read them, which matters in two
-//! places:
+//! Records which release of flip introduced each config key, each form of a value, and each
+//! built-in script and its settings. A server with an older release cannot read them, which matters
+//! in two places:
 //!
 //! - During a rolling upgrade, the cluster refuses a change with a key that some member cannot read
 //!   (`node::replica::older_members`).

@@ -5,7 +5,7 @@ use std::panic::RefUnwindSafe;
 
 use crate::config::ModelSystem;
 
-/// What the driver's scripts say about a config. The methods must have no effect.
+/// The answers of the driver's scripts about a config. The methods must have no effect.
 pub trait ScriptRules: fmt::Debug + RefUnwindSafe + Send + Sync {
     /// Calls `validate_config` of the scripts of a system.
     ///

@@ -8,7 +8,8 @@
 //!
 //! A service may crash right after its start, so there are *early calls* 2 s and 10 s after each
 //! `alive` hook. But `alive` may return long before its item answers, unless the script runs
-//! services. So an early call of another script starts no repair until the item has been found once.
+//! services. So an early call of another script starts no repair until the item has been found
+//! once.
 //!
 //! An item that was missing counts as not served until `observe` finds it again. An error of
 //! `observe` stops nothing, but `fall` errors in a row are a fault that the status reports.
@@ -48,7 +49,7 @@ pub(crate) struct MonitorState {
     is_early: bool,
     /// When the last call ended.
     ended_at: Option<Time>,
-    /// When the last call ended that has found the item, or could have started a repair.
+    /// When the last call ended, except for early calls while the item may still be starting.
     interval_from: Option<Time>,
     since_start: Sighting,
     /// True if another server may have asked the provider for the item. Other files of `items` set
@@ -62,7 +63,7 @@ pub(crate) struct MonitorState {
     was_missing: bool,
 }
 
-/// What `observe` has seen of an item since its last `alive` hook.
+/// The results of `observe` for an item since its last `alive` hook.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 enum Sighting {
     #[default]

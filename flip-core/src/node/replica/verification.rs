@@ -166,8 +166,8 @@ impl ReplicaManager {
         }
     }
 
-    /// Handles [`NodeInput::FileQueued`](crate::interface::NodeInput::FileQueued). The next repetition
-    /// of the question finds out whether the time is up.
+    /// Handles [`NodeInput::FileQueued`](crate::interface::NodeInput::FileQueued). The next
+    /// repetition of the question finds out whether the time is up.
     pub(crate) fn on_file_queued(&mut self) {
         for verification in self.replica.inquiries.verifications.values_mut().filter(|it| it.is_of_file) {
             verification.hook_time = Duration::ZERO;

@@ -16,7 +16,8 @@ pub(super) struct AcknowledgedEdit {
     record: CatalogRecord,
     /// The host that acknowledged it.
     host: usize,
-    /// True if it is on no majority: the request was for this host's disk only, or `quorum` is less.
+    /// True if it is on no majority: the request was for this host's disk only, or `quorum` is
+    /// less.
     local: bool,
     /// When it was requested, and when it was acknowledged.
     since: Time,

@@ -49,7 +49,8 @@ pub(super) fn field(options: &Table, key: &str) -> ApiResult<Value> {
     options.get::<Value>(key).map_err(|error| error.to_string())
 }
 
-/// Returns the option `timeout`, if it is set. The deadline of the script's call applies in any case.
+/// Returns the option `timeout`, if it is set. The deadline of the script's call applies in any
+/// case.
 pub(super) fn timeout(function: &str, options: Option<&Table>) -> ApiResult<Option<Duration>> {
     options.map_or(Ok(None), |options| optional_field(function, options, "timeout", millis))
 }

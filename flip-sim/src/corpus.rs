@@ -5,10 +5,11 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use flip_core::sim::planted::{Bug, plant};
-use flip_core::sim::{SimCase, SimProtocol};
+use flip_core::sim::{SimCase, Violation};
 
-use crate::failure::Failure;
 use crate::figures::side_by_side;
+use crate::mode::Mode;
+use crate::modes::World;
 
 /// One file of the corpus.
 pub struct Entry {
@@ -42,18 +43,14 @@ pub fn corpus() -> anyhow::Result<Vec<Entry>> {
     Ok(entries)
 }
 
-/// Runs the cases on `jobs` threads, perhaps with a planted bug, and returns those that fail.
+/// Runs the cases on `jobs` threads, perhaps with a planted bug. Returns a line for each that fails.
 #[must_use]
-pub fn failures_in(
-    corpus: &[Entry],
-    protocol: SimProtocol,
-    bug: Option<Bug>,
-    jobs: usize,
-) -> Vec<(&Entry, Failure)> {
+pub fn failures_in(corpus: &[Entry], world: &World, bug: Option<Bug>, jobs: usize) -> Vec<String> {
     let failures = side_by_side(corpus.len() as u64, jobs, |at| {
-        let entry = &corpus[usize::try_from(at).ok()?];
+        let Entry { name, case } = &corpus[at as usize];
         plant(bug);
-        Some((entry, Failure::of(protocol, &entry.case)?))
+        let Violation { promise, what, .. } = world.attempt(case, false).violations.into_iter().next()?;
+        Some(format!("FAILED --case tests/corpus/sim/{name}.json: {promise}: {what}"))
     });
     failures.into_iter().flatten().collect()
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use flip_core::sim::{Fault, Links, Outcome, Policy, SimCase, SimPlan, Timed, run};
 
-use crate::Progress;
+use crate::progress::Progress;
 
 /// The node-hours of each cell of [`loss`].
 const NODE_HOURS: u64 = 100;

@@ -1,10 +1,9 @@
 //! The situations that `reached!` records, and which of them this thread has reached.
 
 #[cfg(feature = "harness")]
-use std::cell::Cell;
+use std::cell::RefCell;
 
-/// The names of all situations. Each has a bit in a `u128`, so a new one may have to replace one
-/// that another implies.
+/// The names of all situations.
 pub const NAMES: &[&str] = &[
     "abstained: no contact",
     "abstained: stalled",
@@ -138,7 +137,7 @@ pub const NAMES: &[&str] = &[
 
 #[cfg(feature = "harness")]
 thread_local! {
-    static REACHED: Cell<u128> = const { Cell::new(0) };
+    static REACHED: RefCell<[bool; NAMES.len()]> = const { RefCell::new([false; NAMES.len()]) };
 }
 
 /// Returns the position of a name in [`NAMES`].
@@ -175,14 +174,17 @@ const fn equal(a: &[u8], b: &[u8]) -> bool {
 /// Remembers that a situation was reached.
 #[cfg(feature = "harness")]
 pub fn hit(situation: usize) {
-    REACHED.set(REACHED.get() | 1 << situation);
+    REACHED.with_borrow_mut(|reached| reached[situation] = true);
 }
 
-/// Returns the situations that this thread reached since the last call, one bit per name.
+/// Forgets what this thread has reached, before a new run.
 #[cfg(feature = "harness")]
-#[must_use]
-pub fn take() -> u128 {
-    REACHED.take()
+pub(super) fn reset() {
+    REACHED.set([false; NAMES.len()]);
 }
 
-const _: () = assert!(NAMES.len() <= 128);
+/// Returns the positions of the situations that this thread has reached since then.
+#[cfg(feature = "harness")]
+pub(super) fn reached() -> impl Iterator<Item = usize> {
+    (0..NAMES.len()).filter(|at| REACHED.with_borrow(|reached| reached[*at]))
+}

@@ -1,6 +1,7 @@
 //! The insides of the simulator and of its nodes, for the directed cases in `flip-sim/tests/`.
 
 use super::SimWorld;
+pub use super::admin::run_admin;
 pub use super::churn::{ChurnPlan, ChurnStep, ChurnWorld, Departure, Request, set_vote};
 pub use super::fleet::Disk;
 use super::fleet::Machine;
@@ -42,4 +43,13 @@ pub fn observe_token(node: &mut Node, token: u64) {
 pub fn compute_placement(node: &mut Node) {
     let parts = &mut node.parts;
     parts.items.compute_placement(&mut parts.base);
+}
+
+/// Returns the situations that the last run of this thread has reached.
+#[must_use]
+pub fn reached_situations() -> Vec<&'static str> {
+    #[cfg(feature = "harness")]
+    return super::coverage::reached().map(|at| super::MARKS[at]).collect();
+    #[cfg(not(feature = "harness"))]
+    Vec::new()
 }

@@ -40,7 +40,7 @@ pub struct SimOutcome {
     pub datagrams: u64,
     /// Simulated time.
     pub simulated: Duration,
-    /// Situations reached, one bit per name of `coverage::NAMES`. Always zero without the harness.
+    /// Situations reached, one bit for each of the first 128 `MARKS`. Zero without the harness.
     pub marks: u128,
     /// The exceptions and assumptions that have excused something, each with the longest overlap of
     /// a `drop` item that it covered.
@@ -161,7 +161,7 @@ pub(super) fn play(
         datagrams: world.datagrams,
         simulated: world.now.since(begin),
         #[cfg(feature = "harness")]
-        marks: super::coverage::take(),
+        marks: super::coverage::reached().filter_map(|at| 1u128.checked_shl(at as u32)).sum(),
         #[cfg(not(feature = "harness"))]
         marks: 0,
         excused: std::mem::take(&mut world.checker.excused),

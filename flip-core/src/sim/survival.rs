@@ -13,7 +13,7 @@ use rand::seq::{IndexedRandom, IteratorRandom};
 use serde_json::{Map, Value, json};
 
 use super::fleet::files::{address_of, name_of};
-use super::fleet::{CheckFailure, Fleet};
+use super::fleet::{CheckFailure, Fleet, Mode};
 use crate::base::id::CheckRef;
 use crate::catalog::Edit;
 use crate::config::ClusterFreeze;
@@ -37,7 +37,7 @@ const FAILOVER_TIME: Duration = Duration::from_secs(5);
 pub struct SurvivalOutcome {
     /// The number of claims that were tested.
     pub claims: usize,
-    /// The claim that was false, if there was one.
+    /// The first promise that was broken.
     pub failure: Option<String>,
     /// One line for each notable event, if a timeline was asked for.
     pub timeline: Vec<String>,
@@ -52,12 +52,12 @@ pub fn run_survival(seed: u64, with_timeline: bool) -> SurvivalOutcome {
     for _ in 0..STEPS {
         if let Some(claimant) = week.await_claim() {
             outcome.claims += 1;
-            outcome.failure = week.test_claim(claimant).err();
-            if outcome.failure.is_some() {
-                // The timeline shows whether the failover was only late.
-                week.run(FAILOVER_TIME);
-                break;
-            }
+            week.test_claim(claimant);
+        }
+        if week.fleet.has_failed() {
+            // The timeline shows whether a failover was only late.
+            week.pass_time(FAILOVER_TIME);
+            break;
         }
 
         for _ in 0..week.fleet.rng.random_range(1..=3) {
@@ -66,6 +66,7 @@ pub fn run_survival(seed: u64, with_timeline: bool) -> SurvivalOutcome {
         }
     }
 
+    outcome.failure = week.fleet.failure();
     outcome.timeline = week.fleet.timeline.unwrap_or_default();
     outcome
 }
@@ -96,6 +97,12 @@ struct Week {
     repairs: Vec<Step>,
 }
 
+impl Mode for Week {
+    fn fleet(&mut self) -> &mut Fleet {
+        &mut self.fleet
+    }
+}
+
 impl Week {
     fn new(seed: u64, with_timeline: bool) -> Self {
         let mut fleet = Fleet::new(seed, with_timeline);
@@ -112,12 +119,6 @@ impl Week {
         Self { fleet, items, check_count, repairs: Vec::new() }
     }
 
-    fn run(&mut self, time: Duration) {
-        let end = self.fleet.now + time;
-        while self.fleet.advance(end) {}
-        while self.fleet.next_observation().is_some() {}
-    }
-
     /// Asks all daemons for a while. Returns the first one that answers `ok`.
     fn await_claim(&mut self) -> Option<usize> {
         let end = self.fleet.now + Duration::from_secs(self.fleet.rng.random_range(1..=15));
@@ -129,27 +130,26 @@ impl Week {
             if claimant.is_some() {
                 return claimant;
             }
-            self.run(POLL_INTERVAL);
+            self.pass_time(POLL_INTERVAL);
         }
         None
     }
 
-    fn test_claim(&mut self, claimant: usize) -> Result<(), String> {
+    fn test_claim(&mut self, claimant: usize) {
         let victim = *self.fleet.running().choose(&mut self.fleet.rng).expect("the claimant runs");
         self.fleet.note(Some(claimant), || "says ok".to_owned());
         self.take(Step::Crash(victim));
-        self.run(FAILOVER_TIME - DETECTION_TIME);
+        self.pass_time(FAILOVER_TIME - DETECTION_TIME);
 
         for item in &self.items {
             let holders = self.fleet.holders(item);
             if !holders.iter().any(|holder| self.fleet.machines[*holder].services.failing_checks.is_empty()) {
                 let [claimant, victim] = [claimant, victim].map(name_of);
-                return Err(format!(
-                    "{claimant} said ok, but {item} is not served after the death of {victim}"
-                ));
+                let what =
+                    format!("{claimant} said ok, but {item} is not served after the death of {victim}");
+                return self.fleet.fail("survival", what);
             }
         }
-        Ok(())
     }
 
     fn draw_step(&mut self) -> Step {
@@ -221,7 +221,7 @@ impl Week {
         };
 
         self.repairs.extend(repair.filter(|repair| !self.repairs.contains(repair)));
-        self.run(delay);
+        self.pass_time(delay);
     }
 
     /// Makes the check at this position fail on a machine, in both systems.

@@ -187,7 +187,11 @@ fn at_rest() -> ChurnWorld {
 fn assert_unbroken(world: &ChurnWorld) {
     let timeline = world.fleet.timeline.as_deref().unwrap_or_default();
     let end = &timeline[timeline.len().saturating_sub(60)..];
-    assert!(world.outcome.violations.is_empty(), "{}", end.join("\n"));
+    assert!(world.fleet.violations.is_empty(), "{}", end.join("\n"));
+}
+
+fn token(world: &ChurnWorld) -> u64 {
+    world.fleet.referee.highest_token(ITEMS[0]).expect("the first item has had a holder")
 }
 
 fn set_number(world: &ChurnWorld) -> u64 {
@@ -198,10 +202,10 @@ fn set_number(world: &ChurnWorld) -> u64 {
 fn move_first_item(world: &mut ChurnWorld) -> (u64, Duration) {
     let holder = |world: &ChurnWorld| world.fleet.machines.iter().position(|it| it.held.contains(ITEMS[0]));
     let from = holder(world).expect("a holder");
-    (world.judge.watch_gaps, world.outcome.longest_gap) = (true, Duration::ZERO);
+    (world.judge.watch_gaps, world.longest_gap) = (true, Duration::ZERO);
     world.command(from, Command::Drain { server: name_of(from) }, Request::Hinted);
     assert!(world.run_until(2000, |world| holder(world).is_some_and(|to| to != from)));
-    let moved = (world.judge.tokens[ITEMS[0]], world.outcome.longest_gap);
+    let moved = (token(&world), world.longest_gap);
     world.judge.watch_gaps = false;
     world.command(from, Command::Undrain { server: name_of(from) }, Request::Hinted);
     world.run_for(30_000);
@@ -213,7 +217,7 @@ fn move_first_item(world: &mut ChurnWorld) -> (u64, Duration) {
 fn items_move_at_once_while_no_disk_can_be_written() {
     let mut world = at_rest();
     world.fleet.machines.iter_mut().for_each(|machine| machine.write_time = None);
-    let first = world.judge.tokens[ITEMS[0]];
+    let first = token(&world);
     let (second, gap) = move_first_item(&mut world);
     assert!(first < second && second < move_first_item(&mut world).0);
     // A release and two round trips, of at most 2 ms each way.
@@ -224,13 +228,13 @@ fn items_move_at_once_while_no_disk_can_be_written() {
 fn tokens_grow_when_all_voters_restart_at_once() {
     let mut world = at_rest();
     for _ in 0..3 {
-        let before = world.judge.tokens[ITEMS[0]];
+        let before = token(&world);
         (0..3).for_each(|at| world.fleet.crash(at, 0));
         world.end();
         assert_unbroken(&world);
-        assert!(world.judge.tokens[ITEMS[0]] > before);
+        assert!(token(&world) > before);
     }
-    assert_eq!(world.outcome.sets, 1);
+    assert_eq!(world.fleet.referee.set_count(), 1);
 }
 
 #[test]
@@ -248,14 +252,15 @@ fn no_token_is_confirmed_above_the_stored_ceilings() {
 #[test]
 fn a_full_counter_causes_one_change_that_costs_no_lease() {
     let mut world = at_rest();
-    let (number, tokens) = (set_number(&world), world.judge.tokens.clone());
+    let tokens = |world: &ChurnWorld| ITEMS.map(|item| world.fleet.referee.highest_token(item));
+    let (number, before) = (set_number(&world), tokens(&world));
     let node = world.fleet.machines[2].node.as_mut().expect("it runs");
     observe_token(node, ((number + 1) << 30) - 100_000);
     world.judge.watch_gaps = true;
     world.run_for(30_000);
     world.end();
     assert_unbroken(&world);
-    assert_eq!((set_number(&world), &world.judge.tokens), (number + 1, &tokens));
+    assert_eq!((set_number(&world), tokens(&world)), (number + 1, before));
     assert_eq!(move_first_item(&mut world).0 >> 30, number + 1);
 }
 

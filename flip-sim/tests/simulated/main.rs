@@ -5,6 +5,7 @@ mod churn;
 mod command_line;
 mod file_edits;
 mod orchestrator;
+mod referee;
 mod short_sweep;
 mod snapshots;
 mod story;

@@ -267,7 +267,7 @@ fn the_catalog_does_not_grow_while_some_member_is_always_dead() {
         sizes.push(node.catalog().unwrap().len());
     }
 
-    assert!(orchestrator.outcome.violations.is_empty(), "{:?}", orchestrator.outcome.violations);
+    assert!(orchestrator.fleet.violations.is_empty(), "{:?}", orchestrator.fleet.violations);
     let (early, late) = sizes.split_at(15);
     assert!(*late.iter().max().unwrap() <= early.iter().max().unwrap() * 5 / 4, "{sizes:?}");
 }

@@ -23,11 +23,7 @@ fn a_snapshot_counts_as_a_lost_disk_if_it_is_outdated() {
         world.fleet.machines[1].disk = snapshot;
         // At rest, the set names the present disk of each voter.
         world.end();
-        assert!(
-            world.outcome.violations.is_empty(),
-            "{}",
-            world.fleet.timeline.unwrap_or_default().join("\n")
-        );
+        assert!(world.fleet.violations.is_empty(), "{}", world.fleet.timeline.unwrap_or_default().join("\n"));
         assert_eq!(disk_id(&world.fleet.machines[1]) != disk, is_outdated, "seed {seed}");
     }
 }

@@ -12,6 +12,7 @@ use serde_json::{Map, Value, json};
 use super::machines::{AdminCluster, CommandError, MACHINE_IDS, SPARE_MACHINE, file};
 use crate::catalog::Edit;
 use crate::io::Command;
+use crate::sim::fleet::Mode;
 
 /// One accident, edit or slip. Machines are numbers; those that are gone are left alone.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -175,7 +176,7 @@ impl Accident {
                     Ok(response) => response,
                     Err(response) => return format!("slip {response}"),
                 };
-                machines.run(Duration::from_secs(2));
+                machines.pass_time(Duration::from_secs(2));
                 let back = line(type_edit(machines, wanted, *at, right));
                 *wanted = before;
                 format!("slip {response}; taken back {back}")
@@ -195,7 +196,7 @@ impl Accident {
                 let other = *living.iter().find(|other| *other != at).expect("there is another one");
                 let change = change_server(*at, "ip", new.to_string().into());
                 let response = line(type_edit(machines, wanted, other, &change));
-                machines.run(Duration::from_secs(1));
+                machines.pass_time(Duration::from_secs(1));
                 machines.fleet.start(*at);
                 format!("{} moves to {last}; {response}", MACHINE_IDS[*at])
             }

@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::base::time::Time;
 use crate::catalog::Edit;
 use crate::interface::{CommandFailure, FailureKind, NodeInput};
-use crate::io::{Command, HookAction};
+use crate::io::Command;
 use crate::node::Node;
 use crate::sim::fleet::files::address_of;
-use crate::sim::fleet::{Disk, Fleet, Observation, SERVICE_NAME};
+use crate::sim::fleet::{Disk, Fleet, Mode, Observation, SERVICE_NAME};
 
 /// Ids of the machines.
 pub(super) const MACHINE_IDS: [&str; 4] = ["a", "b", "c", "d"];
@@ -33,8 +32,6 @@ pub(super) struct AdminCluster {
     pub(super) snapshots: BTreeMap<usize, Disk>,
     answers: BTreeMap<u64, Result<String, CommandFailure>>,
     asked: u64,
-    /// When the item that must never be on two servers was first on two.
-    pub(super) doubled: Option<Time>,
 }
 
 /// Why a command has had no effect, as far as anybody can tell.
@@ -73,8 +70,8 @@ pub(super) fn file(id: &str, version: u64, items: &[&str]) -> String {
 }
 
 impl AdminCluster {
-    pub(super) fn new(seed: u64) -> Self {
-        let mut fleet = Fleet::new(seed, false);
+    pub(super) fn new(seed: u64, with_timeline: bool) -> Self {
+        let mut fleet = Fleet::new(seed, with_timeline);
         for (at, id) in MACHINE_IDS.into_iter().enumerate() {
             let addr = address_of(at);
             let text = match at {
@@ -86,7 +83,7 @@ impl AdminCluster {
             };
             fleet.add_machine(id.into(), addr, text);
         }
-        Self { fleet, snapshots: BTreeMap::new(), answers: BTreeMap::new(), asked: 0, doubled: None }
+        Self { fleet, snapshots: BTreeMap::new(), answers: BTreeMap::new(), asked: 0 }
     }
 
     pub(super) fn node(&self, at: usize) -> Option<&Node> {
@@ -106,38 +103,6 @@ impl AdminCluster {
     pub(super) fn reboot(&mut self, at: usize) {
         self.fleet.power_off(at);
         self.fleet.start(at);
-    }
-
-    /// Lets time pass.
-    pub(super) fn run(&mut self, time: Duration) {
-        let end = self.fleet.now + time;
-        self.take_observations();
-        while self.fleet.advance(end) {
-            self.take_observations();
-        }
-    }
-
-    fn take_observations(&mut self) {
-        while let Some((_, observation)) = self.fleet.next_observation() {
-            match observation {
-                Observation::Response { request, result } => drop(self.answers.insert(request, result)),
-                Observation::Hook(hook) => {
-                    let is_second = hook.action == HookAction::Alive && !hook.other_holders.is_empty();
-                    if is_second && hook.item == LEASED_ITEM {
-                        self.doubled.get_or_insert(self.fleet.now);
-                    }
-                }
-                // The admin reads only hints.
-                Observation::StartedAsRemoved
-                | Observation::LateJoinRequest(_)
-                | Observation::Event(_)
-                | Observation::Alert(_)
-                | Observation::Released(_)
-                | Observation::VoterSet(_)
-                | Observation::VoterStateWritten
-                | Observation::Exited(_) => {}
-            }
-        }
     }
 
     /// Returns the version of the config file that a machine runs.
@@ -163,7 +128,7 @@ impl AdminCluster {
         self.fleet.feed(at, NodeInput::Command { request, command });
         self.take_observations();
         while !self.answers.contains_key(&request) && self.fleet.now < deadline && self.node(at).is_some() {
-            self.run(Duration::from_millis(50));
+            self.pass_time(Duration::from_millis(50));
         }
 
         match self.answers.remove(&request).ok_or(CommandError::NoAnswer)? {
@@ -177,5 +142,18 @@ impl AdminCluster {
     pub(super) fn edit(&mut self, at: usize, edits: Vec<Edit>) -> Result<String, CommandError> {
         let timeout = Duration::from_secs(3);
         self.command(at, Command::Edit { edits, local: false, force: false, timeout })
+    }
+}
+
+impl Mode for AdminCluster {
+    fn fleet(&mut self) -> &mut Fleet {
+        &mut self.fleet
+    }
+
+    fn observe(&mut self, _: usize, observation: Observation) {
+        // The admin reads only answers and hints.
+        if let Observation::Response { request, result } = observation {
+            self.answers.insert(request, result);
+        }
     }
 }

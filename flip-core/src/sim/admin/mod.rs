@@ -9,7 +9,6 @@
 //! | W1 | Recovery: in the end, each wanted item is on exactly one server. |
 //! | W2 | No false hints: no hint says of a server that runs that it may be gone for good, and a healthy cluster has no hints. |
 //! | W3 | No loops: a step that was taken is not asked for again. |
-//! | W4 | No harm: a step never puts an item on two servers that must not be on two. |
 
 mod accident;
 mod machines;
@@ -26,6 +25,7 @@ use self::accident::AdminGoal;
 use self::machines::{AdminCluster, CommandError, ITEMS, MACHINE_IDS};
 pub use self::tally::AdminTally;
 use super::check::Violation;
+use super::fleet::{Fleet, Mode};
 use crate::catalog::{Catalog, CatalogKey, Edit};
 use crate::report::hint::{HintStep, StepPrecondition};
 
@@ -73,22 +73,7 @@ impl AdminCase {
     /// Plays the accidents, and then the admin.
     #[must_use]
     pub fn run(&self) -> AdminOutcome {
-        let mut machines = AdminCluster::new(self.seed);
-        let items = ITEMS.iter().map(|item| (*item).to_owned()).collect();
-        let mut wanted = AdminGoal { items, members: vec![0, 1, 2], unsure: Vec::new() };
-        wanted.members.iter().for_each(|at| machines.fleet.start(*at));
-        machines.run(Duration::from_secs(3));
-        let mut story = Vec::new();
-        for (accident, pause) in &self.accidents {
-            story.push(accident.happen(&mut machines, &mut wanted));
-            machines.run(*pause);
-        }
-        let mut admin =
-            SimAdmin { machines, wanted, outcome: AdminOutcome { story, ..AdminOutcome::default() } };
-        admin.note_removed();
-        admin.forget_lost();
-        admin.repair();
-        admin.outcome
+        run_admin(self, false).0
     }
 
     /// Leaves out accidents for as long as the case breaks the same promise.
@@ -106,6 +91,31 @@ impl AdminCase {
         }
         self
     }
+}
+
+/// Runs a case, and also returns the excuses that it has needed. A timeline precedes the story.
+#[must_use]
+pub fn run_admin(case: &AdminCase, with_timeline: bool) -> (AdminOutcome, BTreeSet<&'static str>) {
+    let mut machines = AdminCluster::new(case.seed, with_timeline);
+    let items = ITEMS.iter().map(|item| (*item).to_owned()).collect();
+    let mut wanted = AdminGoal { items, members: vec![0, 1, 2], unsure: Vec::new() };
+    wanted.members.iter().for_each(|at| machines.fleet.start(*at));
+    machines.pass_time(Duration::from_secs(3));
+
+    let mut story = Vec::new();
+    for (accident, pause) in &case.accidents {
+        story.push(accident.happen(&mut machines, &mut wanted));
+        machines.pass_time(*pause);
+    }
+
+    let mut admin = SimAdmin { machines, wanted, outcome: AdminOutcome { story, ..AdminOutcome::default() } };
+    admin.note_removed();
+    admin.forget_lost();
+    admin.repair();
+
+    let Fleet { violations, excuses, timeline, .. } = admin.machines.fleet;
+    let story = [timeline.unwrap_or_default(), admin.outcome.story].concat();
+    (AdminOutcome { violations, story, ..admin.outcome }, excuses)
 }
 
 /// The person who repairs the cluster.
@@ -188,10 +198,6 @@ impl SimAdmin {
         })
     }
 
-    fn broken(&mut self, promise: &'static str, what: String) {
-        self.outcome.violations.push(Violation { promise, at: self.machines.fleet.now, what });
-    }
-
     /// Waits until all is well. Returns what is wrong if that takes too long.
     fn wait(&mut self) -> Option<String> {
         let until = self.machines.fleet.now + RECOVERY_TIMEOUT;
@@ -199,7 +205,7 @@ impl SimAdmin {
         loop {
             // The service manager starts a daemon again.
             self.living().into_iter().for_each(|at| self.machines.fleet.start(at));
-            self.machines.run(POLL_INTERVAL);
+            self.machines.pass_time(POLL_INTERVAL);
             match self.wrong() {
                 None if well => return None,
                 None => well = true,
@@ -221,7 +227,7 @@ impl SimAdmin {
             }
             let wrong = wrong.unwrap_or_else(|| "all is well".to_owned());
             let Some((at, step, cost)) = self.next_step() else {
-                return self.broken("W1", format!("{wrong}, and no hint says what to do"));
+                return self.machines.fleet.fail("W1", format!("{wrong}, and no hint says what to do"));
             };
             let line = format!("{wrong}. {}: {step}", MACHINE_IDS[at]);
             let response = self.take(at, &step);
@@ -229,14 +235,11 @@ impl SimAdmin {
             self.outcome.steps += 1;
             self.outcome.said |= cost;
             if response.is_ok() && !taken.insert((at, step.to_string())) {
-                return self.broken("W3", format!("{line} was done before"));
-            }
-            if let Some(since) = self.machines.doubled.take() {
-                return self.broken("W4", format!("after \"{step}\", y is on two servers at {since}"));
+                return self.machines.fleet.fail("W3", format!("{line} was done before"));
             }
         }
         if let Some(wrong) = self.wait() {
-            self.broken("W1", format!("{wrong} after {MAX_REPAIR_STEPS} steps"));
+            self.machines.fleet.fail("W1", format!("{wrong} after {MAX_REPAIR_STEPS} steps"));
         }
     }
 
@@ -258,7 +261,9 @@ impl SimAdmin {
     fn next_step(&mut self) -> Option<(usize, HintStep, bool)> {
         let steps = self.steps();
         if let Some(id) = steps.iter().find_map(|(at, step, _)| self.is_false_word(*at, step)) {
-            self.broken("W2", format!("{id} runs, but a hint counts it among those that may be gone"));
+            self.machines
+                .fleet
+                .fail("W2", format!("{id} runs, but a hint counts it among those that may be gone"));
         }
         let is_true = |(_, step, _): &&(usize, HintStep, bool)| self.is_true(step);
         let first = steps.iter().filter(|(_, step, _)| !is_wish(step)).find(is_true);

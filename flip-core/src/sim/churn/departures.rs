@@ -135,8 +135,8 @@ impl ChurnWorld {
         let have_ended = |world: &Self| machines.iter().all(|at| world.fleet.machines[*at].node.is_none());
         // Without faults, no daemon may need all of its time.
         let bound_ms = u64::try_from(bound.as_millis()).expect("a short time") - 1000;
-        if !self.run_until(bound_ms, have_ended) && self.outcome.violations.is_empty() {
-            self.broken("V13", "a daemon does not stop in time".into());
+        if !self.run_until(bound_ms, have_ended) && !self.fleet.has_failed() {
+            self.fleet.fail("V13", "a daemon does not stop in time".into());
         }
     }
 
@@ -171,7 +171,7 @@ impl ChurnWorld {
         self.run_for(self.forget_after_ms.unwrap_or_default() + 4 * self.lease_ms + 5000);
         let other = self.fleet.running()[0];
         if !self.fleet.machines[other].members().contains(&name_of(at)) {
-            self.broken("V14", format!("{} is forgotten with an unclean item", name_of(at)));
+            self.fleet.fail("V14", format!("{} is forgotten with an unclean item", name_of(at)));
         }
         self.command(other, Command::ConfirmReleased { item }, Request::Hinted);
     }
@@ -248,7 +248,7 @@ impl ChurnWorld {
                 self.fleet.now.since(*from) >= least && self.fleet.now.since(*until) <= DISCOVERY_TIMEOUT
             };
             if !self.judge.absences.last.get(&machine).is_some_and(was_away) {
-                self.broken("V14", format!("{name} is forgotten early"));
+                self.fleet.fail("V14", format!("{name} is forgotten early"));
             }
             self.judge.absences.forgotten.insert(name);
         }

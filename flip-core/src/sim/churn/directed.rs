@@ -92,10 +92,7 @@ impl ChurnWorld {
                 self.run_for(1);
             }
         }
-        assert!(
-            !self.fleet.network.isolates_chooser || !self.outcome.violations.is_empty(),
-            "no set was chosen"
-        );
+        assert!(!self.fleet.network.isolates_chooser || self.fleet.has_failed(), "no set was chosen");
     }
 
     fn hide_choice(&mut self, acceptors_crash: bool) {
@@ -162,7 +159,8 @@ impl ChurnWorld {
             |world: &Self| world.fleet.machines[PROPOSER].voter_set().is_some_and(|set| !set.is_settled());
         assert!(self.run_until(5000, is_joint), "the voters have not changed");
         if self.run_until(3 * self.lease_ms, |world| !is_joint(world)) {
-            self.broken("P9", "a set is settled, and only two of its four voters have the last edit".into());
+            self.fleet
+                .fail("P9", "a set is settled, and only two of its four voters have the last edit".into());
         }
     }
 }

@@ -1,13 +1,11 @@
-//! Checks the promises: after each event, and when the cluster is at rest.
+//! Checks the promises beyond those of the referee: after each event, and at rest.
 //!
-//! - **P3:** No two machines hold one item.
-//! - **P14:** The fencing token of an item grows from holder to holder: see [`super::tokens`].
-//! - **V2:** Each number of a founding stands for one set. **V9:** There is one founding, unless an
-//!   operator has used `--force` or changed the release.
+//! - **V9:** There is one founding, unless an operator has used `--force` or changed the release.
 //! - **V7:** While servers are replaced without faults, no lease is lost and no gap is long.
 //! - **P6, V12:** At rest, all members have one settled set of present disks, which is what the
 //!   operators asked for, and each item has a holder.
 //! - **V13, V14:** See [`super::departures`].
+//! - **P14:** At rest, each holder has a token, and can be followed by a higher one.
 //! - **P9:** At rest, no acknowledged edit is missing.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,11 +16,10 @@ use super::world::ChurnWorld;
 use crate::base::event::Reason;
 use crate::base::quorum::majority;
 use crate::base::time::Time;
-use crate::base::voter_set::{SetId, Voter, VoterSet, names};
+use crate::base::voter_set::{Voter, VoterSet, names};
 use crate::interface::{CommandFailure, FailureKind};
 use crate::io::HookAction;
 use crate::sim::SimProtocol;
-use crate::sim::Violation;
 use crate::sim::fleet::files::name_of;
 use crate::sim::fleet::{Machine, ObservedHook, describe};
 
@@ -50,12 +47,10 @@ pub struct RequestRecord {
 #[derive(Default)]
 pub struct ChurnJudge {
     pub requests: Vec<RequestRecord>,
-    sets: BTreeMap<SetId, Vec<Voter>>,
+    foundings: BTreeSet<u64>,
     /// By item, since when it has had no holder.
     released_at: BTreeMap<String, Time>,
     pub(super) absences: Absences,
-    /// By item, the highest fencing token that a holder has had.
-    pub tokens: BTreeMap<String, u64>,
     /// Servers whose request to join, from an earlier run, has arrived after their removal.
     pub(super) late_joiners: BTreeSet<String>,
     pub watch_gaps: bool,
@@ -115,53 +110,28 @@ fn records(machine: &Machine) -> BTreeSet<String> {
 }
 
 impl ChurnWorld {
-    pub(super) fn broken(&mut self, promise: &'static str, what: String) {
-        self.fleet.note(None, || format!("BROKEN {promise}: {what}"));
-        self.outcome.violations.push(Violation { promise, at: self.fleet.now, what });
-    }
-
-    pub(super) fn excuse(&mut self, by: &'static str) {
-        self.outcome.excuses.insert(by);
-    }
-
     pub(super) fn on_answer(&mut self, asker: u64, result: &Result<String, CommandFailure>) {
         let is_late = result.as_ref().is_err_and(|failure| failure.kind == FailureKind::Late);
         let record = &mut self.judge.requests[usize::try_from(asker).expect("few requests")];
         let was_answered = std::mem::replace(&mut record.is_answered, true);
         record.succeeded = (!is_late).then_some(result.is_ok());
         if was_answered {
-            self.broken("P9", format!("request {asker} is answered twice"));
+            self.fleet.fail("P9", format!("request {asker} is answered twice"));
         }
     }
 
     pub(super) fn check_hook(&mut self, at: usize, hook: &ObservedHook) {
-        if hook.action == HookAction::Alive {
-            self.check_token(at, hook);
-            self.on_taken(at, hook);
-        }
         if self.judge.watch_gaps && hook.reason == Reason::LeaseLost {
-            self.broken("V7", format!("{} loses a lease without a fault", name_of(at)));
-        }
-        self.record_token(&hook.item, hook.token);
-    }
-
-    fn on_taken(&mut self, at: usize, hook: &ObservedHook) {
-        let item = &hook.item;
-        match hook.other_holders.first() {
-            Some(_) if self.judge.may_overlap => {
-                self.excuse("A6 (two holders after forced-out servers returned)")
-            }
-            Some(other) => {
-                self.broken("P3", format!("{} takes {item}, which {} holds", name_of(at), name_of(*other)))
-            }
-            None => {}
+            self.fleet.fail("V7", format!("{} loses a lease without a fault", name_of(at)));
         }
 
-        if let Some(released_at) = self.judge.released_at.remove(item) {
+        if hook.action == HookAction::Alive
+            && let Some(released_at) = self.judge.released_at.remove(&hook.item)
+        {
             let gap = self.fleet.now.since(released_at);
-            self.outcome.longest_gap = self.outcome.longest_gap.max(gap);
+            self.longest_gap = self.longest_gap.max(gap);
             if gap > MAX_REPLACEMENT_GAP {
-                self.broken("V7", format!("{item} had no holder for {} ms", gap.as_millis()));
+                self.fleet.fail("V7", format!("{} had no holder for {} ms", hook.item, gap.as_millis()));
             }
         }
     }
@@ -172,14 +142,13 @@ impl ChurnWorld {
         }
     }
 
-    /// Checks a set that a machine has begun to use.
-    pub(super) fn check_voter_set(&mut self, at: usize, set: &VoterSet) {
-        let voters = describe(&set.voters);
-        let may_found = self.judge.is_forced || self.judge.has_mixed_releases;
-        let is_second_founding =
-            !may_found && self.judge.sets.keys().any(|id| id.founding != set.founding.id);
-        let known = self.judge.sets.entry(set.id()).or_insert_with(|| set.voters.clone()).clone();
-        self.outcome.sets = self.judge.sets.len();
+    /// Checks the founding of a set that a machine has begun to use.
+    pub(super) fn check_founding(&mut self, at: usize, set: &VoterSet) {
+        self.judge.foundings.insert(set.founding.id);
+        if self.judge.foundings.len() == 1 || self.judge.is_forced || self.judge.has_mixed_releases {
+            return;
+        }
+
         // Outside A7: an operator has removed the last server that had stored a set.
         let has_other_set = |machine: &Machine| {
             let stored = machine.disk.voter_state().and_then(|state| Some(state.source.set()?.founding.id));
@@ -188,14 +157,26 @@ impl ChurnWorld {
         };
         let has_removal =
             self.fleet.machines.iter().any(|machine| self.judge.has_removal_request(&machine.name));
-        if is_second_founding && has_removal && !self.fleet.machines.iter().any(has_other_set) {
-            self.excuse("A7 (a second founding after the last server with a set was removed)");
+        if has_removal && !self.fleet.machines.iter().any(has_other_set) {
+            self.fleet.excuses.insert("A7 (a second founding after the last server with a set was removed)");
             self.judge.is_forced = true;
+        } else {
+            self.fleet.fail("V9", format!("{} has a second founding", name_of(at)));
         }
-        if known != set.voters {
-            self.broken("V2", format!("set {} is both {} and {voters}", set.number, describe(&known)));
-        } else if is_second_founding && !self.judge.is_forced {
-            self.broken("V9", format!("{} has a second founding", name_of(at)));
+    }
+
+    pub(super) fn check_tokens_at_rest(&mut self) {
+        for at in self.members() {
+            let machine = &self.fleet.machines[at];
+            let Some(number) = machine.voter_set().map(|set| set.number) else { continue };
+            for (item, token) in machine.tokens() {
+                self.fleet.record_token(at, &item, token);
+                if self.fleet.machines[at].held.contains(&item) && token.is_none() {
+                    self.fleet.fail("P14", format!("{} holds {item} without a token", name_of(at)));
+                } else if self.fleet.referee.highest_token(&item).is_some_and(|token| token >> 30 > number) {
+                    self.fleet.fail("P14", format!("{item} has had a token above those of set {number}"));
+                }
+            }
         }
     }
 
@@ -383,9 +364,11 @@ impl ChurnWorld {
         let is_judged = !self.judge.is_forced && !self.judge.has_mixed_releases;
         match self.judge.requests.iter().find(is_lost) {
             Some(lost) if is_judged => {
-                self.broken("P9", format!("{:?} was acknowledged, and does not hold", lost.request));
+                self.fleet.fail("P9", format!("{:?} was acknowledged, and does not hold", lost.request));
             }
-            Some(_) => self.excuse("A6 (an edit was lost by --force or a change of release)"),
+            Some(_) => {
+                self.fleet.excuses.insert("A6 (an edit was lost by --force or a change of release)");
+            }
             None => {}
         }
     }

@@ -14,7 +14,6 @@ mod draw;
 mod judge;
 mod operator;
 mod siege;
-mod tokens;
 mod world;
 
 pub use self::departures::Departure;
@@ -23,6 +22,7 @@ pub use self::judge::Request;
 pub use self::operator::set_vote;
 pub use self::world::ChurnWorld;
 use super::Violation;
+use super::fleet::Fleet;
 use crate::sim::SimProtocol;
 
 /// A cluster, and what happens to it.
@@ -71,15 +71,24 @@ impl ChurnCase {
         let mut world = ChurnWorld::new(&self.plan, with_timeline);
         world.begin();
         for (step, pause_ms) in &self.steps {
-            if world.outcome.violations.is_empty() {
+            if !world.fleet.has_failed() {
                 world.take_step(step);
                 world.run_for(*pause_ms);
             }
         }
-        if world.outcome.violations.is_empty() {
+        if !world.fleet.has_failed() {
             world.end();
         }
-        ChurnOutcome { timeline: world.fleet.timeline.unwrap_or_default(), ..world.outcome }
+
+        let Fleet { referee, violations, excuses, timeline, .. } = world.fleet;
+        ChurnOutcome {
+            violations,
+            timeline: timeline.unwrap_or_default(),
+            sets: referee.set_count(),
+            lost_disks: world.lost_disks,
+            longest_gap: world.longest_gap,
+            excuses,
+        }
     }
 
     /// Returns the case with members that change their voters under rule R9.

@@ -140,13 +140,13 @@ impl ChurnWorld {
     /// Restarts a machine without its disk, if the assumptions allow that.
     pub fn lose_disk(&mut self, at: usize, ms: u64) {
         if !self.may_lose_disk(at) {
-            self.excuse("A7 (a disk was kept; the orchestrator loses such disks)");
+            self.fleet.excuses.insert("A7 (a disk was kept; the orchestrator loses such disks)");
             return;
         }
         self.fleet.crash(at, ms);
         self.fleet.note(Some(at), || "loses its disk".into());
         self.fleet.machines[at].disk = Disk::EMPTY;
-        self.outcome.lost_disks += 1;
+        self.lost_disks += 1;
     }
 
     pub(super) fn heal(&mut self) {
@@ -181,12 +181,12 @@ impl ChurnWorld {
             }
         }
 
-        let Some(what) = self.unrest().filter(|_| self.outcome.violations.is_empty()) else { return };
+        let Some(what) = self.unrest().filter(|_| !self.fleet.has_failed()) else { return };
         if self.has_no_disk_left() {
-            self.excuse("A7 (the last server with a disk was removed)");
+            self.fleet.excuses.insert("A7 (the last server with a disk was removed)");
         } else {
             self.note_unheld_items();
-            self.broken("P6", what);
+            self.fleet.fail("P6", what);
         }
     }
 
@@ -248,8 +248,8 @@ impl ChurnWorld {
         let id = name_of(oldest);
         let request =
             self.edit(new, Edit::RemoveServer { id: id.clone() }, false, Request::Remove(id.clone()));
-        if !self.await_answer(request) && self.outcome.violations.is_empty() {
-            self.broken("V12", format!("the removal of {id} has failed without a fault"));
+        if !self.await_answer(request) && !self.fleet.has_failed() {
+            self.fleet.fail("V12", format!("the removal of {id} has failed without a fault"));
         }
         self.run_until(60_000, |world| world.fleet.machines[oldest].node.is_none());
     }

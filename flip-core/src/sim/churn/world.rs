@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use super::ChurnPlan;
 use super::judge::ChurnJudge;
-use super::{ChurnOutcome, ChurnPlan};
 use crate::interface::StopReason;
 use crate::sim::SimProtocol;
 use crate::sim::fleet::files::{address_of, founder_file, name_of};
-use crate::sim::fleet::{Exit, Fleet, Observation};
+use crate::sim::fleet::{Exit, Fleet, Foul, FoulKind, Mode, Observation};
 
 /// How soon the service manager starts a daemon that has ended.
 const RESTART_DELAY: Duration = Duration::from_millis(100);
@@ -25,7 +25,9 @@ pub struct ChurnWorld {
     /// The protocol of the release that new machines run.
     pub(super) protocol: SimProtocol,
     pub judge: ChurnJudge,
-    pub outcome: ChurnOutcome,
+    pub lost_disks: usize,
+    /// The longest time for which an item had no holder during a rolling replacement.
+    pub longest_gap: Duration,
 }
 
 impl ChurnWorld {
@@ -39,7 +41,8 @@ impl ChurnWorld {
             file_version: 1,
             protocol: plan.protocol,
             judge: ChurnJudge::default(),
-            outcome: ChurnOutcome::default(),
+            lost_disks: 0,
+            longest_gap: Duration::ZERO,
         };
         for at in 0..plan.founders {
             world.add_machine(founder_file(at, plan.founders, &world.timings(), 1));
@@ -61,7 +64,7 @@ impl ChurnWorld {
         loop {
             self.take_observations();
             self.track_absences();
-            if !self.outcome.violations.is_empty() || !self.fleet.advance(end) {
+            if self.fleet.has_failed() || !self.step(end) {
                 return;
             }
         }
@@ -71,34 +74,15 @@ impl ChurnWorld {
     pub fn run_until(&mut self, ms: u64, is_done: impl Fn(&Self) -> bool) -> bool {
         let end = self.fleet.now + Duration::from_millis(ms);
         self.take_observations();
-        while !is_done(self) && self.fleet.now < end && self.outcome.violations.is_empty() {
+        while !is_done(self) && self.fleet.now < end && !self.fleet.has_failed() {
             self.run_for(100);
         }
         is_done(self)
     }
 
-    fn take_observations(&mut self) {
-        while let Some((at, observation)) = self.fleet.next_observation() {
-            match observation {
-                Observation::StartedAsRemoved => self.decommission_if_removed(at),
-                Observation::LateJoinRequest(from) => self.judge.note_late_join_request(name_of(from)),
-                Observation::Event(event) => self.check_forgetting(&event),
-                // Its operator reads only hints.
-                Observation::Alert(_) => {}
-                Observation::Hook(hook) => self.check_hook(at, &hook),
-                Observation::Released(item) => self.on_released(item),
-                Observation::Response { request, result } => self.on_answer(request, &result),
-                Observation::VoterSet(set) => self.check_voter_set(at, &set),
-                Observation::VoterStateWritten => self.spring_ambush(at),
-                Observation::Exited(Exit::StartFailed(_)) => self.fleet.start_after(at, START_RETRY_DELAY),
-                Observation::Exited(Exit::Stopped(reason)) => self.on_stopped(at, reason),
-            }
-        }
-    }
-
     fn on_stopped(&mut self, at: usize, reason: StopReason) {
         if let StopReason::Duplicate(other) = reason {
-            self.broken("A4", format!("{} takes the machine at {other} for a duplicate", name_of(at)));
+            self.fleet.fail("A4", format!("{} takes the machine at {other} for a duplicate", name_of(at)));
         }
         self.fleet.start_after(at, RESTART_DELAY);
     }
@@ -119,6 +103,40 @@ impl ChurnWorld {
             Some((0, true)) => self.fleet.crash(at, 8000),
             Some((0, false)) => self.fleet.partition(|machine| machine == at, false),
             ambush => self.ambush = ambush.map(|(writes, crash)| (writes - 1, crash)),
+        }
+    }
+}
+
+impl Mode for ChurnWorld {
+    fn fleet(&mut self) -> &mut Fleet {
+        &mut self.fleet
+    }
+
+    fn observe(&mut self, at: usize, observation: Observation) {
+        match observation {
+            Observation::StartedAsRemoved => self.decommission_if_removed(at),
+            Observation::LateJoinRequest(from) => self.judge.note_late_join_request(name_of(from)),
+            Observation::Event(event) => self.check_forgetting(&event),
+            Observation::Hook(hook) => self.check_hook(at, &hook),
+            Observation::Released(item) => self.on_released(item),
+            Observation::Response { request, result } => self.on_answer(request, &result),
+            Observation::VoterSet(set) => self.check_founding(at, &set),
+            Observation::VoterStateWritten => self.spring_ambush(at),
+            Observation::Exited(Exit::StartFailed(_)) => self.fleet.start_after(at, START_RETRY_DELAY),
+            Observation::Exited(Exit::Stopped(reason)) => self.on_stopped(at, reason),
+            _ => {}
+        }
+    }
+
+    fn excuse(&self, _: usize, foul: &Foul) -> Option<&'static str> {
+        match foul.kind {
+            FoulKind::SecondHolder | FoulKind::LowToken if self.judge.may_overlap => {
+                Some("A6 (two holders or a lower token after forced-out servers returned)")
+            }
+            FoulKind::MissingToken if self.judge.has_mixed_releases => {
+                Some("R9 (a lease from before the upgrade had no token)")
+            }
+            _ => None,
         }
     }
 }

@@ -17,11 +17,11 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use self::document::{Document, KEPT_ADDRESS, Key, address};
+use self::document::{Document, Key, address};
 use self::judge::{Judge, WriteId};
 use self::loads::{FileWrite, Load};
 use super::fleet::files::name_of;
-use super::fleet::{Exit, Fleet, Observation};
+use super::fleet::{Exit, Fleet, Mode, Observation};
 use crate::base::event::Event;
 use crate::catalog::FileLayer;
 use crate::interface::{CommandFailure, StopReason};
@@ -69,14 +69,16 @@ pub fn run_file_edits_counting_typos(seed: u64, with_timeline: bool) -> (FileEdi
     let mut admin = Admin::new(seed, with_timeline);
     admin.rest();
     for _ in 0..STEPS {
-        if admin.outcome.failure.is_none() {
+        if !admin.fleet.has_failed() {
             admin.take_step();
         }
     }
     admin.rest();
     admin.make_typos();
 
-    (FileEditOutcome { timeline: admin.fleet.timeline.unwrap_or_default(), ..admin.outcome }, admin.typos)
+    let failure = admin.fleet.failure();
+    let timeline = admin.fleet.timeline.unwrap_or_default();
+    (FileEditOutcome { failure, timeline, ..admin.outcome }, admin.typos)
 }
 
 struct Admin {
@@ -166,20 +168,12 @@ impl Admin {
     }
 
     fn fail(&mut self, why: String) {
-        self.fleet.note(None, || format!("BROKEN: {why}"));
-        self.outcome.failure.get_or_insert(why);
+        self.fleet.fail("files", why);
     }
 
     fn run(&mut self, time: Duration) {
-        let end = self.fleet.now + time;
-        loop {
-            while let Some((at, observation)) = self.fleet.next_observation() {
-                self.observe(at, observation);
-            }
-            if !self.fleet.advance(end) {
-                return self.poll_starts();
-            }
-        }
+        self.pass_time(time);
+        self.poll_starts();
     }
 
     /// Returns whether the condition has come true in time.
@@ -192,40 +186,9 @@ impl Admin {
         is_done(self)
     }
 
-    fn observe(&mut self, at: usize, observation: Observation) {
-        match observation {
-            Observation::Response { request, result } if self.answers.contains_key(&request) => {
-                self.answers.insert(request, Some(result));
-            }
-            Observation::Response { request, result } => match self.commands.remove(&request) {
-                Some(write) if result.is_ok() => self.judge.confirm(write),
-                Some(_) => {}
-                None => self.on_reload_answer(at, request, result),
-            },
-            Observation::Event(Event::Reloaded { result }) => {
-                self.fleet.note(Some(at), || format!("merges its file: {result:?}"));
-                if result.is_err() {
-                    self.on_start_refusal(at);
-                }
-            }
-            Observation::Hook(hook) if matches!(hook.action, HookAction::Alive | HookAction::Down) => {
-                self.moves += 1;
-                let has_lease = !self.is_pair && hook.item != KEPT_ADDRESS;
-                if hook.action == HookAction::Alive && has_lease && !hook.other_holders.is_empty() {
-                    self.fail(format!("{} has two holders", hook.item));
-                }
-            }
-            Observation::Exited(Exit::Stopped(StopReason::Left)) => {}
-            Observation::Exited(exit) if self.files.contains_key(&at) => {
-                self.fail(format!("{} has ended by itself: {exit:?}", name_of(at)));
-            }
-            _ => {}
-        }
-    }
-
     /// Ends all faults, completes the rollout, and compares the cluster with what was asked for.
     fn rest(&mut self) {
-        if self.outcome.failure.is_some() {
+        if self.fleet.has_failed() {
             return;
         }
 
@@ -297,5 +260,38 @@ impl Admin {
         let mut catalogs =
             self.files.keys().filter_map(|at| self.fleet.machines[*at].node.as_ref()?.catalog());
         catalogs.next().map(Document::of_catalog).unwrap_or_default()
+    }
+}
+
+impl Mode for Admin {
+    fn fleet(&mut self) -> &mut Fleet {
+        &mut self.fleet
+    }
+
+    fn observe(&mut self, at: usize, observation: Observation) {
+        match observation {
+            Observation::Response { request, result } if self.answers.contains_key(&request) => {
+                self.answers.insert(request, Some(result));
+            }
+            Observation::Response { request, result } => match self.commands.remove(&request) {
+                Some(write) if result.is_ok() => self.judge.confirm(write),
+                Some(_) => {}
+                None => self.on_reload_answer(at, request, result),
+            },
+            Observation::Event(Event::Reloaded { result }) => {
+                self.fleet.note(Some(at), || format!("merges its file: {result:?}"));
+                if result.is_err() {
+                    self.on_start_refusal(at);
+                }
+            }
+            Observation::Hook(hook) if matches!(hook.action, HookAction::Alive | HookAction::Down) => {
+                self.moves += 1;
+            }
+            Observation::Exited(Exit::Stopped(StopReason::Left)) => {}
+            Observation::Exited(exit) if self.files.contains_key(&at) => {
+                self.fail(format!("{} has ended by itself: {exit:?}", name_of(at)));
+            }
+            _ => {}
+        }
     }
 }

@@ -64,7 +64,7 @@ impl Admin {
         }
 
         for _ in 0..ROUNDS {
-            if self.outcome.failure.is_none() {
+            if !self.fleet.has_failed() {
                 self.play_typo();
             }
         }

@@ -164,6 +164,11 @@ impl Machine {
         self.node.as_ref()?.parts.base.cx.voting.set()
     }
 
+    /// Returns the founding of that set, which tells clusters apart.
+    pub(in crate::sim) fn founding(&self) -> Option<u64> {
+        self.voter_set().map(|set| set.founding.id)
+    }
+
     /// Returns the id of its disk, if it has drawn one.
     pub(in crate::sim) fn disk_id(&self) -> Option<DiskId> {
         match &self.node {

@@ -3,9 +3,8 @@
 //! program with the library.
 //!
 //! ```text
-//!  churn, orchestrator, ─ start, stop, cut, commands ─► Fleet ─ Observation ─► their judges
-//!  admin, survival, story,
-//!  file_edits
+//!  a Mode: churn, orchestrator, ─ start, stop, cut, commands ─► Fleet ─► referee
+//!  admin, survival, story, files ◄─ Observation ──────────────────┘
 //! ```
 //!
 //! The positions of servers change all the time here, which [`SimWorld`](super::SimWorld) cannot
@@ -20,13 +19,15 @@ pub(super) mod files;
 mod force;
 mod handlers;
 mod machine;
+mod mode;
 mod network;
 mod node;
 mod program;
+mod referee;
 mod services;
 mod startup;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -37,7 +38,10 @@ pub use self::disk::Disk;
 use self::dns::Dns;
 pub(super) use self::dns::SERVICE_NAME;
 pub(super) use self::machine::Machine;
+pub(super) use self::mode::Mode;
 use self::network::{Connection, NetworkFaults};
+use self::referee::Referee;
+pub(super) use self::referee::{Foul, FoulKind};
 #[cfg(feature = "sweeps")]
 pub(super) use self::{
     disk::WRITE_TIME,
@@ -47,6 +51,7 @@ pub(super) use self::{
     services::CheckFailure,
     startup::read_file,
 };
+use super::Violation;
 use super::clock::SimClock;
 use super::queue::WorldQueue;
 use crate::base::event::{Event, Reason};
@@ -69,6 +74,11 @@ pub struct Fleet {
     pub(super) dns: Dns,
     /// One line for each notable event, if a timeline was asked for.
     pub timeline: Option<Vec<String>>,
+    pub referee: Referee,
+    /// The first violation of each broken promise.
+    pub violations: Vec<Violation>,
+    /// The assumptions that have excused something.
+    pub excuses: BTreeSet<&'static str>,
     queue: WorldQueue<(usize, FleetEvent)>,
     /// The machine that was last started with each address.
     by_addr: BTreeMap<SocketAddr, usize>,
@@ -98,6 +108,8 @@ pub(super) enum Observation {
     VoterStateWritten,
     /// Its process has ended by itself.
     Exited(Exit),
+    /// [`Mode::excuse`] gets this one.
+    Foul(Foul),
 }
 
 /// A hook at the moment of its call.
@@ -203,6 +215,9 @@ impl Fleet {
             network: NetworkFaults::default(),
             dns: Dns::default(),
             timeline: with_timeline.then(Vec::new),
+            referee: Referee::default(),
+            violations: Vec::new(),
+            excuses: BTreeSet::new(),
             queue: WorldQueue::default(),
             by_addr: BTreeMap::new(),
             open_connection: None,
@@ -252,14 +267,9 @@ impl Fleet {
         self.start_after(at, Duration::from_millis(ms));
     }
 
-    /// Returns the oldest observation that nobody has taken, with its machine.
-    pub(super) fn next_observation(&mut self) -> Option<(usize, Observation)> {
-        self.observations.pop_front()
-    }
-
     /// Lets time pass up to the next event, and handles that. Returns false if there is none until
     /// `end`.
-    pub(super) fn advance(&mut self, end: Time) -> bool {
+    fn advance(&mut self, end: Time) -> bool {
         let Some((due, (at, event))) = self.queue.pop(end) else {
             self.now = self.now.max(end);
             return false;

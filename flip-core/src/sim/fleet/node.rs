@@ -13,6 +13,7 @@ use super::{Exit, Fleet, Observation, ObservedHook, RunEvent};
 use crate::base::event::Event;
 use crate::base::id::ItemRef;
 use crate::base::voter_set::Voter;
+use crate::config::{IsolationPolicy, SystemKind};
 use crate::interface::{Effect, NodeInput, NodeOutput};
 use crate::io::{CheckCall, CheckFault, HookAction, HookCall, Neighbour};
 use crate::node::Node;
@@ -193,6 +194,8 @@ impl Fleet {
         let entry = &config.systems[call.item.system].items[call.item.item];
         let (id, item) = (entry.id, entry.name.clone());
         let token = node.fencing_token(entry.id);
+        let is_leased = entry.policy.isolated == IsolationPolicy::Drop
+            && config.systems[call.item.system].kind == SystemKind::Shard;
 
         let cannot_run =
             machine.program.as_ref().is_some_and(|it| it.role != Role::Worker || token.is_none());
@@ -219,6 +222,9 @@ impl Fleet {
             let set_and_count = token.map(|token| (token >> 30, token % (1 << 30)));
             format!("{:?} {item}: {:?}, token {set_and_count:?}", call.action, call.reason)
         });
+        if is_leased {
+            self.judge_hook(at, &hook);
+        }
         self.observe(at, Observation::Hook(hook));
 
         if call.action == HookAction::Alive {
@@ -229,6 +235,8 @@ impl Fleet {
             }
         }
         let released = (call.action == HookAction::Down).then_some(item);
+        #[cfg(feature = "sweeps")]
+        let released = released.filter(|_| !crate::sim::planted::ChurnBug::DownHookLies.is_planted());
         self.schedule_in_run(at, HOOK_TIME, RunEvent::HookDone { id: call.id, released, result: Ok(()) });
     }
 
@@ -261,6 +269,7 @@ impl Fleet {
             let state = if set.is_settled() { "settled" } else { "joint" };
             format!("set {:02x}/{} {state}: {}", set.founding.id % 256, set.number, describe(&set.voters))
         });
+        self.judge_voter_set(at, &set);
         self.observe(at, Observation::VoterSet(set));
     }
 }

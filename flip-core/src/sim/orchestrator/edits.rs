@@ -112,13 +112,13 @@ impl Orchestrator {
         let before = acknowledged.len();
         acknowledged.retain(|item, edit| catalogs.iter().any(|catalog| edit.is_in(catalog, item)));
         if acknowledged.len() < before {
-            self.outcome.excuses.insert("A7 (an edit was lost with its last copy)");
+            self.fleet.excuses.insert("A7 (an edit was lost with its last copy)");
         }
     }
 
     pub(super) fn excuse_absent_edits(&mut self) {
         if self.available_edits().count() < self.edits.acknowledged.len() {
-            self.outcome.excuses.insert("all copies of an edit were on stopped or forced-out machines");
+            self.fleet.excuses.insert("all copies of an edit were on stopped or forced-out machines");
         }
     }
 

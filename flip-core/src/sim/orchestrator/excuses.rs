@@ -53,11 +53,12 @@ impl Orchestrator {
                     .then_some("A7 (a second cluster by a closed port, whose voter started behind a cut)"),
             ),
         };
-        self.outcome.excuses.insert(outage);
+        self.fleet.excuses.insert(outage);
         self.foundings.recovering = Some((at, excuse));
 
         if !self.judge.may_lose_quorum {
-            self.broken("quorum", format!("{} has lost its quorum by orderly stops alone", self.name(at)));
+            self.fleet
+                .fail("quorum", format!("{} has lost its quorum by orderly stops alone", self.name(at)));
         }
     }
 
@@ -72,10 +73,10 @@ impl Orchestrator {
         } else if founding.epoch == 0 {
             Some("A7 (a second cluster by a first start, which saw no member of the first)")
         } else if self.foundings.has_typed_force {
-            self.outcome.excuses.insert("most voters were gone, and a hint asked for `--force`");
+            self.fleet.excuses.insert("most voters were gone, and a hint asked for `--force`");
             Some("A6 (a second cluster by `--force`)")
         } else {
-            self.broken("one gate", format!("{} has forced a quorum unasked", self.name(at)));
+            self.fleet.fail("one gate", format!("{} has forced a quorum unasked", self.name(at)));
             None
         };
         self.foundings.known.push((founding.id, excuse));

@@ -12,11 +12,9 @@ use super::draw::Workload;
 use crate::base::limits::MAX_HOLD_DOWN_PERIOD;
 use crate::base::limits::{AUTO_VOTER_TARGET, MAX_AUTO_VOTERS};
 use crate::base::time::Time;
-use crate::base::voter_set::{SetId, Voter, VoterSet};
 use crate::interface::StopReason;
 use crate::io::HookAction;
 use crate::node::Node;
-use crate::sim::Violation;
 use crate::sim::fleet::files::{ITEMS, LEADER};
 use crate::sim::fleet::{Exit, Machine, ObservedHook, Program, Role, describe};
 
@@ -37,14 +35,8 @@ pub(super) struct PromiseJudge {
     pub(super) has_copy: bool,
     /// True once a copy of a voter has run. It may have helped to choose a second set of a number.
     pub(super) has_had_copy: bool,
-    /// The voters of each set that a machine has used.
-    sets: BTreeMap<SetId, Vec<Voter>>,
     /// True if there was a crash, a cut or a stop of all replicas since the last rest.
     pub(super) may_lose_quorum: bool,
-    /// By item, the highest fencing token that a holder has had.
-    tokens: BTreeMap<String, u64>,
-    /// By item, the founding under which that token was drawn.
-    token_foundings: BTreeMap<String, Option<u64>>,
     /// By machine and item, the founding under which it took the item last.
     foundings: BTreeMap<(usize, String), Option<u64>>,
 }
@@ -68,30 +60,19 @@ impl PromiseJudge {
     }
 }
 
-fn founding(machine: &Machine) -> Option<u64> {
-    machine.voter_set().map(|set| set.founding.id)
-}
-
 /// A daemon counts as a worker.
 pub(super) fn role(machine: &Machine) -> Role {
     machine.program.as_ref().map_or(Role::Worker, |program| program.role)
 }
 
 impl Orchestrator {
-    pub(super) fn broken(&mut self, promise: &'static str, what: String) {
-        if self.outcome.violations.iter().all(|known| known.promise != promise) {
-            self.fleet.note(None, || format!("BROKEN {promise}: {what}"));
-            self.outcome.violations.push(Violation { promise, at: self.fleet.now, what });
-        }
-    }
-
     pub(super) fn name(&self, at: usize) -> &str {
         &self.fleet.machines[at].name
     }
 
     /// Returns the assumption that excuses a second holder or a low token: a cut hides another
-    /// cluster or a copy of a voter from this machine, or did so until just now.
-    fn excuse_of_cut(&self, at: usize, hook: &ObservedHook) -> Option<&'static str> {
+    /// cluster or a copy of a voter, or did so until just now.
+    pub(super) fn excuse_of_cut(&self, item: &str) -> Option<&'static str> {
         if self.judge.cut == Cut::None {
             return None;
         }
@@ -100,46 +81,17 @@ impl Orchestrator {
         }
 
         // A holder of the cluster that has yielded may still run its `down` hook.
-        let holders = hook.other_holders.iter().chain([&at]);
+        let holders = self.fleet.holders(item).into_iter();
         let of_holders =
-            holders.filter_map(|holder| *self.judge.foundings.get(&(*holder, hook.item.clone()))?);
-        let ids: Vec<_> = self.fleet.machines.iter().filter_map(founding).chain(of_holders).collect();
+            holders.filter_map(|holder| *self.judge.foundings.get(&(holder, item.to_owned()))?);
+        let ids: Vec<_> =
+            self.fleet.machines.iter().filter_map(Machine::founding).chain(of_holders).collect();
         self.foundings.excuse_of_latest(&ids)
     }
 
-    pub(super) fn check_hook(&mut self, at: usize, hook: &ObservedHook) {
-        let ObservedHook { item, token, .. } = hook;
-        let highest = self.judge.tokens.get(item).copied();
-        // The token of a `down` hook is known already, or was excused.
-        if let Some(token) = token.filter(|token| hook.action != HookAction::Down && Some(*token) > highest) {
-            self.judge.tokens.insert(item.clone(), token);
-            self.judge.token_foundings.insert(item.clone(), founding(&self.fleet.machines[at]));
-        }
-        if hook.action != HookAction::Alive || hook.was_held {
-            return;
-        }
-
-        self.judge.foundings.insert((at, item.clone()), founding(&self.fleet.machines[at]));
-        let other = hook.other_holders.first();
-        let is_token_low = *token <= highest;
-        if (other.is_some() || is_token_low)
-            && let Some(excuse) = self.excuse_of_cut(at, hook)
-        {
-            self.outcome.excuses.insert(excuse);
-            return;
-        }
-
-        if let Some(other) = other {
-            self.broken(
-                "one holder",
-                format!("{} takes {item}, which {} holds", self.name(at), self.name(*other)),
-            );
-        }
-        if is_token_low {
-            self.broken(
-                "highest token",
-                format!("{} takes {item} with {token:?}, after {highest:?}", self.name(at)),
-            );
+    pub(super) fn note_hook(&mut self, at: usize, hook: &ObservedHook) {
+        if hook.action == HookAction::Alive && !hook.was_held {
+            self.judge.foundings.insert((at, hook.item.clone()), self.fleet.machines[at].founding());
         }
     }
 
@@ -155,17 +107,7 @@ impl Orchestrator {
             !node.waits_for_other_version(*system) && config.systems[*system].items.named_len() >= members
         });
         if program.behavior.fails && has_share {
-            self.broken("bad release", format!("{} is ready, and all its handlers fail", self.name(at)));
-        }
-    }
-
-    /// Checks that each number of a founding stands for one set (V2).
-    pub(super) fn check_voter_set(&mut self, set: &VoterSet) {
-        let known = self.judge.sets.entry(set.id()).or_insert_with(|| set.voters.clone());
-        if *known != set.voters && !self.judge.has_had_copy {
-            let what =
-                format!("set {} is both {} and {}", set.number, describe(known), describe(&set.voters));
-            self.broken("agreement", what);
+            self.fleet.fail("bad release", format!("{} is ready, and all its handlers fail", self.name(at)));
         }
     }
 
@@ -178,7 +120,7 @@ impl Orchestrator {
         self.judge.cut = Cut::None;
         self.judge.has_copy = false;
         if let Some(what) = self.item_with_two_holders() {
-            self.broken("one holder", format!("{} s after the heal, {what}", MERGE_TIMEOUT.as_secs()));
+            self.fleet.fail("one holder", format!("{} s after the heal, {what}", MERGE_TIMEOUT.as_secs()));
         }
     }
 
@@ -192,7 +134,7 @@ impl Orchestrator {
         if let Exit::Stopped(reason) = exit
             && self.replicas.contains(&at)
         {
-            self.broken("no exit", format!("{} ends unasked: {reason:?}", self.name(at)));
+            self.fleet.fail("no exit", format!("{} ends unasked: {reason:?}", self.name(at)));
         }
     }
 
@@ -200,18 +142,16 @@ impl Orchestrator {
     /// is left to tell of them.
     pub(super) fn excuse_unknown_tokens(&mut self, stopping: &[usize]) {
         let machines = &self.fleet.machines;
-        let ending: BTreeSet<_> = stopping.iter().filter_map(|at| founding(&machines[*at])).collect();
+        let ending: BTreeSet<_> = stopping.iter().filter_map(|at| machines[*at].founding()).collect();
         let others = (0..machines.len()).filter(|at| !stopping.contains(at));
-        let remaining: BTreeSet<_> = others.filter_map(|at| founding(&machines[at])).collect();
+        let remaining: BTreeSet<_> = others.filter_map(|at| machines[at].founding()).collect();
         if self.judge.cut == Cut::None || remaining.is_empty() {
             return;
         }
 
         let ends = |founding: u64| ending.contains(&founding) && !remaining.contains(&founding);
-        for (item, founding) in &self.judge.token_foundings {
-            if founding.is_some_and(ends) && self.judge.tokens.remove(item).is_some() {
-                self.outcome.excuses.insert("P14 (a second cluster ended before it met the first)");
-            }
+        if self.fleet.referee.forget_tokens(ends) {
+            self.fleet.excuses.insert("P14 (a second cluster ended before it met the first)");
         }
     }
 
@@ -238,12 +178,12 @@ impl Orchestrator {
             // A member that has flapped gets no item with which to prove itself. It has to be ready
             // after its hold-down.
             if second == REST_TIMEOUT_S && matches!(unkept[..], [("ready", _)]) && self.has_hold_down() {
-                self.outcome.excuses.insert("a member was not ready until the end of its hold-down");
+                self.fleet.excuses.insert("a member was not ready until the end of its hold-down");
                 timeout = timeout.max(second + MAX_HOLD_DOWN_PERIOD.as_secs() as u32);
             }
             if second >= timeout {
                 self.note_why_unserved();
-                unkept.into_iter().for_each(|(promise, what)| self.broken(promise, what));
+                unkept.into_iter().for_each(|(promise, what)| self.fleet.fail(promise, what));
                 break;
             }
             if second == 2 * HINT_INTERVAL_S {
@@ -260,14 +200,14 @@ impl Orchestrator {
             }
         }
 
-        self.has_failed = !self.outcome.violations.is_empty();
+        self.has_failed = self.fleet.has_failed();
         self.judge.may_lose_quorum = false;
         self.excuse_absent_edits();
         for at in self.replicas.iter().copied() {
             let machine = &self.fleet.machines[at];
             self.snapshots.push((at, machine.disk.clone()));
             if machine.is_disk_full() {
-                self.outcome.excuses.insert("a full disk (its member may lack edits, or be unable to join)");
+                self.fleet.excuses.insert("a full disk (its member may lack edits, or be unable to join)");
             }
         }
     }
@@ -313,7 +253,7 @@ impl Orchestrator {
                 if !is_up {
                     return Some(format!("{} does not see {}", machine.name, other.name));
                 }
-                if founding(machine) != founding(other) {
+                if machine.founding() != other.founding() {
                     return Some(format!("{} and {} are of two foundings", machine.name, other.name));
                 }
             }
@@ -346,7 +286,7 @@ impl Orchestrator {
     fn low_token(&self) -> Option<String> {
         for machine in self.replicas.iter().map(|at| &self.fleet.machines[*at]) {
             for (item, token) in machine.tokens() {
-                let highest = self.judge.tokens.get(&item).copied();
+                let highest = self.fleet.referee.highest_token(&item);
                 if machine.held.contains(&item) && token < highest {
                     return Some(format!("{} holds {item} with {token:?}, after {highest:?}", machine.name));
                 }

@@ -26,7 +26,7 @@ use self::edits::EditJudge;
 use self::excuses::Foundings;
 use self::judge::PromiseJudge;
 use super::Violation;
-use super::fleet::{Disk, Fleet, HandlerBehavior, Observation};
+use super::fleet::{Disk, Fleet, Foul, HandlerBehavior, Mode, Observation};
 
 /// The warm-up of the handlers that have one. It is longer than a lease.
 const WARM_UP: Duration = Duration::from_secs(3);
@@ -78,8 +78,8 @@ impl OrchestratorCase {
         }
         orchestrator.rest();
 
-        let Orchestrator { fleet, outcome, .. } = orchestrator;
-        OrchestratorOutcome { timeline: fleet.timeline.unwrap_or_default(), ..outcome }
+        let Fleet { violations, excuses, timeline, .. } = orchestrator.fleet;
+        OrchestratorOutcome { violations, excuses, timeline: timeline.unwrap_or_default() }
     }
 
     /// Returns the case without the steps that `still_fails` does not need.
@@ -140,7 +140,6 @@ pub struct Orchestrator {
     foundings: Foundings,
     /// True once a rest has found a broken promise, which ends the case.
     has_failed: bool,
-    pub outcome: OrchestratorOutcome,
 }
 
 /// The conditions that last from their step to the end of a case.
@@ -176,15 +175,12 @@ impl Orchestrator {
             edits: EditJudge::default(),
             foundings: Foundings::default(),
             has_failed: false,
-            outcome: OrchestratorOutcome::default(),
         }
     }
 
     pub fn run_for(&mut self, span: Duration) {
         let end = self.fleet.now + span;
-        self.take_observations();
-        while self.fleet.advance(end) {
-            self.take_observations();
+        while self.step(end) {
             self.check_merge();
         }
     }
@@ -198,25 +194,29 @@ impl Orchestrator {
         }
         is_done(self)
     }
+}
 
-    fn take_observations(&mut self) {
-        while let Some((at, observation)) = self.fleet.next_observation() {
-            match observation {
-                Observation::Hook(hook) => self.check_hook(at, &hook),
-                Observation::Response { request, result } => self.edits.on_response(request, result.is_ok()),
-                Observation::Exited(exit) => self.on_exit(at, &exit),
-                Observation::Alert(alert) => self.check_alert(at, &alert),
-                Observation::VoterSet(set) => {
-                    self.check_founding(at, &set.founding);
-                    self.check_voter_set(&set);
-                }
-                // Users see none of these.
-                Observation::StartedAsRemoved
-                | Observation::LateJoinRequest(_)
-                | Observation::Event(_)
-                | Observation::Released(_)
-                | Observation::VoterStateWritten => {}
-            }
+impl Mode for Orchestrator {
+    fn fleet(&mut self) -> &mut Fleet {
+        &mut self.fleet
+    }
+
+    fn observe(&mut self, at: usize, observation: Observation) {
+        match observation {
+            Observation::Hook(hook) => self.note_hook(at, &hook),
+            Observation::Response { request, result } => self.edits.on_response(request, result.is_ok()),
+            Observation::Exited(exit) => self.on_exit(at, &exit),
+            Observation::Alert(alert) => self.check_alert(at, &alert),
+            Observation::VoterSet(set) => self.check_founding(at, &set.founding),
+            // Users see none of the others.
+            _ => {}
+        }
+    }
+
+    fn excuse(&self, _: usize, foul: &Foul) -> Option<&'static str> {
+        match &foul.item {
+            Some(item) => self.excuse_of_cut(item),
+            None => self.judge.has_had_copy.then_some("X8 (a copy of a voter chose a second set)"),
         }
     }
 }

@@ -58,7 +58,7 @@ impl Orchestrator {
         for at in named.iter().copied() {
             self.fleet.note(Some(at), || "is deleted".into());
             self.fleet.dns.remove(self.fleet.machines[at].addr, self.fleet.now);
-            self.outcome.excuses.insert("DNS listed dead pods, and the log asked to delete them");
+            self.fleet.excuses.insert("DNS listed dead pods, and the log asked to delete them");
         }
         !named.is_empty()
     }
@@ -71,7 +71,7 @@ impl Orchestrator {
             if machine.is_disk_full() && (machine.has_catalog_write_error() || machine.node.is_none()) {
                 machine.write_time = Some(WRITE_TIME);
                 self.fleet.note(Some(at), || "its disk is freed".into());
-                self.outcome
+                self.fleet
                     .excuses
                     .insert("a member with a full disk was needed, and the disk was freed after 60 s");
             }
@@ -89,7 +89,7 @@ impl Orchestrator {
         let returned: Vec<_> = self.forced_out.extract_if(.., is_member).collect();
 
         if !returned.is_empty() {
-            self.outcome.excuses.insert("A7 (an edit was lost with its last copy)");
+            self.fleet.excuses.insert("A7 (an edit was lost with its last copy)");
             self.readmitted.extend(&returned);
             self.replicas.extend(returned);
         }

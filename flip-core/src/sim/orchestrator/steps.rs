@@ -153,9 +153,7 @@ impl Orchestrator {
             self.rest();
             self.edit_meanwhile(&[survivor]);
         } else {
-            self.outcome
-                .excuses
-                .insert("the one replica that stayed had not joined yet, and waited for seeds");
+            self.fleet.excuses.insert("the one replica that stayed had not joined yet, and waited for seeds");
         }
         self.bring_back(leavers, Duration::ZERO);
     }
@@ -194,7 +192,7 @@ impl Orchestrator {
 
         let last = machines.split_off(machines.len() - 1);
         if self.workload == Workload::Daemons && !self.hold_majority(&machines) {
-            self.outcome.excuses.insert("daemons stopped before new ones had seats, and all had to return");
+            self.fleet.excuses.insert("daemons stopped before new ones had seats, and all had to return");
             return self.bring_back([machines, last].concat(), Duration::ZERO);
         }
         // Observers alone can serve nothing, so there is no rest to wait for.
@@ -203,7 +201,7 @@ impl Orchestrator {
         }
         // A first start waits for all expected seeds. With fewer, there could be two clusters.
         if self.fleet.machines.iter().all(|machine| machine.disk.voter_state().is_none()) {
-            self.outcome.excuses.insert("all replicas stopped before the bootstrap, and all had to return");
+            self.fleet.excuses.insert("all replicas stopped before the bootstrap, and all had to return");
             return self.bring_back([machines, last].concat(), Duration::ZERO);
         }
         if !self.workload.has_pods() && self.fleet.rng.random() {

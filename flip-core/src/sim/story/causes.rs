@@ -94,21 +94,19 @@ impl Story {
         self.outcome.moves += 1;
         if !true_causes.contains(&hook.reason) {
             let ObservedHook { action, item, reason, .. } = hook;
-            self.fail(format!(
-                "cause: {} runs {action:?} of {item} for {reason:?}, not {true_causes:?}",
-                name_of(at)
-            ));
+            self.fleet.fail(
+                "cause",
+                format!("{} runs {action:?} of {item} for {reason:?}, not {true_causes:?}", name_of(at)),
+            );
         }
 
         let history = &self.history[item];
         let is_leaving = |pinned: &usize| (*pinned == at) == (hook.action == HookAction::Down);
         if let Some(pinned) = history.pinned_to.filter(is_leaving) {
-            self.fail(format!(
-                "shared fault: {} leaves {} for {:?}",
-                hook.item,
-                name_of(pinned),
-                hook.reason
-            ));
+            self.fleet.fail(
+                "shared fault",
+                format!("{} leaves {} for {:?}", hook.item, name_of(pinned), hook.reason),
+            );
         }
     }
 
@@ -258,10 +256,10 @@ impl Story {
                 let is_true = moved.true_causes.iter().any(|cause| cause.name() == reported);
                 if !is_true && reported != "last_resort" {
                     let (name, causes) = (&self.plan.items[item].name, &moved.true_causes);
-                    self.fail(format!(
-                        "cause: {} says that {name} moved for {reported}, not {causes:?}",
-                        name_of(at)
-                    ));
+                    self.fleet.fail(
+                        "cause",
+                        format!("{} says that {name} moved for {reported}, not {causes:?}", name_of(at)),
+                    );
                 }
             }
         }
@@ -294,11 +292,10 @@ impl Story {
             && self.has_been_connected_since(at, before)
             && error > self.config.timing.probe_interval
         {
-            self.fail(format!(
-                "outage: {} has the death of {} wrong by {error:?}",
-                name_of(at),
-                name_of(dead)
-            ));
+            self.fleet.fail(
+                "outage",
+                format!("{} has the death of {} wrong by {error:?}", name_of(at), name_of(dead)),
+            );
         }
     }
 

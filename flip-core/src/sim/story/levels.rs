@@ -27,12 +27,10 @@ impl Story {
             let Some(status) = self.status(at) else { continue };
             self.outcome.levels += 1;
             if let Err(truth) = self.judge_level(at, &status) {
-                self.fail(format!(
-                    "level: {} says {:?} ({}), but {truth}",
-                    name_of(at),
-                    status.level(),
-                    status.summary
-                ));
+                self.fleet.fail(
+                    "level",
+                    format!("{} says {:?} ({}), but {truth}", name_of(at), status.level(), status.summary),
+                );
             }
         }
     }
@@ -65,7 +63,7 @@ impl Story {
 
             let plan = node.plan(&[WhatIf::Stop(name_of(at))], machine.clock.local(self.fleet.now));
             if let Some(refusal) = plan.expect("the server is in the config").against.pop() {
-                self.fail(format!("drain: {} can spare a server, but says: {refusal}", name_of(at)));
+                self.fleet.fail("drain", format!("{} can spare a server, but says: {refusal}", name_of(at)));
             }
         }
     }

@@ -21,7 +21,7 @@ use self::lan::LinkMonitor;
 use self::plan::{ItemKind, Plan};
 use self::truth::{Fault, Truth};
 use super::fleet::files::{address_of, name_of};
-use super::fleet::{Fleet, Observation, read_file};
+use super::fleet::{Fleet, Mode, Observation, read_file};
 use crate::base::event::Event;
 use crate::base::limits;
 use crate::base::time::Time;
@@ -80,7 +80,7 @@ pub fn run_story(seed: u64, with_timeline: bool) -> StoryOutcome {
     story.await_recovery();
 
     StoryOutcome {
-        failure: story.failure,
+        failure: story.fleet.failure(),
         timeline: story.fleet.timeline.unwrap_or_default(),
         ..story.outcome
     }
@@ -101,7 +101,35 @@ struct Story {
     last_outage: Time,
     next_poll: Time,
     outcome: StoryOutcome,
-    failure: Option<String>,
+}
+
+impl Mode for Story {
+    fn fleet(&mut self) -> &mut Fleet {
+        &mut self.fleet
+    }
+
+    fn observe(&mut self, at: usize, observation: Observation) {
+        match observation {
+            Observation::Hook(hook) => {
+                let item = self.item_called(&hook.item);
+                self.judge_hook(at, item, &hook);
+                if hook.action == HookAction::Alive {
+                    self.hurry_probes(at);
+                    self.end_crash(at, item);
+                } else if hook.action == HookAction::Down && hook.other_holders.is_empty() {
+                    self.last_outage = self.fleet.now;
+                }
+            }
+            Observation::Released(name) => {
+                let item = self.item_called(&name);
+                self.on_released(at, item);
+                self.end_crash(at, item);
+            }
+            Observation::Event(Event::MemberDown { server, .. }) => self.judge_failure_time(at, server),
+            _ => return,
+        }
+        self.note_outage();
+    }
 }
 
 impl Story {
@@ -127,7 +155,6 @@ impl Story {
             last_outage: fleet.now,
             next_poll: fleet.now,
             outcome: StoryOutcome::default(),
-            failure: None,
             fleet,
             plan,
         };
@@ -140,9 +167,9 @@ impl Story {
     /// Lets time pass, unless a promise is broken.
     fn run(&mut self, duration: Duration) {
         let end = self.fleet.now + duration;
-        while self.fleet.now < end && self.failure.is_none() {
+        while self.fleet.now < end && !self.fleet.has_failed() {
             let next = self.next_probe().map_or(self.next_poll, |probe| probe.min(self.next_poll));
-            self.fleet.advance(next.min(end));
+            self.step(next.min(end));
             self.react();
 
             if self.fleet.now >= self.next_poll {
@@ -158,29 +185,7 @@ impl Story {
         for at in 0..self.plan.workers {
             self.watch_link(at);
         }
-
-        while let Some((at, observation)) = self.fleet.next_observation() {
-            match observation {
-                Observation::Hook(hook) => {
-                    let item = self.item_called(&hook.item);
-                    self.judge_hook(at, item, &hook);
-                    if hook.action == HookAction::Alive {
-                        self.hurry_probes(at);
-                        self.end_crash(at, item);
-                    } else if hook.action == HookAction::Down && hook.other_holders.is_empty() {
-                        self.last_outage = self.fleet.now;
-                    }
-                }
-                Observation::Released(name) => {
-                    let item = self.item_called(&name);
-                    self.on_released(at, item);
-                    self.end_crash(at, item);
-                }
-                Observation::Event(Event::MemberDown { server, .. }) => self.judge_failure_time(at, server),
-                _ => continue,
-            }
-            self.note_outage();
-        }
+        self.take_observations();
     }
 
     /// Records whether some item is not served now. That may be too short for a poll to see it.
@@ -210,8 +215,10 @@ impl Story {
         let deadline = self.fleet.now + FAILOVER_TIMEOUT;
         let is_neglected = |story: &Self, item| !story.is_served(item) && story.could_be_served(item);
         while let Some(item) = (0..self.plan.items.len()).find(|item| is_neglected(self, *item)) {
-            if self.fleet.now >= deadline || self.failure.is_some() {
-                return self.fail(format!("served: {} is not, but could be", self.plan.items[item].name));
+            if self.fleet.now >= deadline || self.fleet.has_failed() {
+                return self
+                    .fleet
+                    .fail("served", format!("{} is not, but could be", self.plan.items[item].name));
             }
             self.run(POLL_INTERVAL);
         }
@@ -232,7 +239,7 @@ impl Story {
         let deadline = self.fleet.now + RECOVERY_TIMEOUT;
         let is_ok =
             |story: &Self, at| story.status(at).is_some_and(|status| status.level() == HealthLevel::Ok);
-        while self.failure.is_none() {
+        while !self.fleet.has_failed() {
             let faults: Vec<_> =
                 self.truth.present().filter(|it| it.fault != Fault::NotPrimary).copied().collect();
             for period in &faults {
@@ -244,7 +251,8 @@ impl Story {
                 None if faults.is_empty() => return,
                 Some(at) if self.fleet.now >= deadline => {
                     let summary = self.status(at).map(|status| status.summary).unwrap_or_default();
-                    self.fail(format!("recovery: all is repaired, but {} says: {summary}", name_of(at)));
+                    self.fleet
+                        .fail("recovery", format!("all is repaired, but {} says: {summary}", name_of(at)));
                 }
                 _ => {}
             }
@@ -274,12 +282,5 @@ impl Story {
                 && !self.truth.faults_since(*server, since).any(|fault| self.disconnects(fault))
         };
         was_in_reach(&at) && (0..self.plan.servers).filter(was_in_reach).count() >= self.plan.quorum()
-    }
-
-    fn fail(&mut self, what: String) {
-        if self.failure.is_none() {
-            self.fleet.note(None, || format!("BROKEN {what}"));
-            self.failure = Some(what);
-        }
     }
 }

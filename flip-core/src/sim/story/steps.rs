@@ -139,7 +139,7 @@ impl Story {
             Fault::Drained if !self.is_connected(at) => return,
             Fault::Drained => self.type_command(at, Command::Undrain { server: name_of(at) }),
             Fault::Stopped if self.truth.has(at, fault) => {
-                while self.fleet.machines[at].has_process() && self.failure.is_none() {
+                while self.fleet.machines[at].has_process() && !self.fleet.has_failed() {
                     self.run(Duration::from_millis(100));
                 }
             }

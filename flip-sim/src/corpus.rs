@@ -4,19 +4,19 @@
 use std::path::PathBuf;
 
 use anyhow::Context;
+use flip_core::sim::Violation;
 use flip_core::sim::planted::{Bug, plant};
-use flip_core::sim::{SimCase, Violation};
 
 use crate::figures::side_by_side;
 use crate::mode::Mode;
-use crate::modes::World;
+use crate::modes::{World, WorldCase};
 
 /// One file of the corpus.
 pub struct Entry {
     /// The name of the file, without its extension.
     pub name: String,
     /// The case in the file.
-    pub case: SimCase,
+    pub case: WorldCase,
 }
 
 /// Reads all entries, in the order of their names.
@@ -33,9 +33,7 @@ pub fn corpus() -> anyhow::Result<Vec<Entry>> {
         if path.extension().is_none_or(|ending| ending != "json") {
             continue;
         }
-        let read =
-            || -> anyhow::Result<SimCase> { Ok(serde_json::from_str(&std::fs::read_to_string(&path)?)?) };
-        let case = read().with_context(|| format!("{} is not a case of the simulator", path.display()))?;
+        let case = WorldCase::read(&path)?;
         let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         entries.push(Entry { name, case });
     }

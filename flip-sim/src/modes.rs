@@ -1,12 +1,16 @@
 //! The kinds of simulation. `README.md` describes each.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::time::Duration;
 
+use anyhow::Context;
 use flip_core::Time;
+use flip_core::internal::sim::{Conditions, draw_scale, run_admin, with_scale};
 use flip_core::sim::{
     self, AdminCase, ChurnCase, Disruption, OrchestratorCase, SimCase, SimProtocol, Violation,
 };
+use serde::Serialize;
 
 use crate::mode::{Mode, Report};
 
@@ -40,18 +44,50 @@ pub struct World {
     pub servers: Option<usize>,
 }
 
-impl Mode for World {
-    type Case = SimCase;
+/// A case of the main world.
+#[derive(Clone, Serialize)]
+pub struct WorldCase {
+    /// The cluster and its faults.
+    #[serde(flatten)]
+    pub case: SimCase,
+    #[serde(flatten)]
+    conditions: Conditions,
+}
 
-    fn draw(&self, seed: u64) -> Option<SimCase> {
-        let case = if self.has_sites { sim::draw_sites(seed) } else { sim::draw_for(self.protocol, seed) };
+impl WorldCase {
+    /// Reads a file of the corpus, or one that a failure has printed.
+    ///
+    /// # Errors
+    /// If the file cannot be read, or is no case.
+    pub fn read(path: &Path) -> anyhow::Result<Self> {
+        let text =
+            std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+        // `flatten` cannot read a map with numbers as its keys.
+        let parse = || {
+            anyhow::Ok(Self { case: serde_json::from_str(&text)?, conditions: serde_json::from_str(&text)? })
+        };
+        parse().with_context(|| format!("{} is not a case of the simulator", path.display()))
+    }
+}
+
+impl Mode for World {
+    type Case = WorldCase;
+
+    fn draw(&self, seed: u64) -> Option<WorldCase> {
+        let mut case =
+            if self.has_sites { sim::draw_sites(seed) } else { sim::draw_for(self.protocol, seed) };
         let has_size = self.servers.is_none_or(|servers| servers == case.plan.servers);
-        (has_size && (!self.needs_edits || case.plan.catalog.is_some())).then_some(case)
+        let is_taken = has_size && (!self.needs_edits || case.plan.catalog.is_some());
+
+        // Sites have their own slow links.
+        let conditions = if self.has_sites { Conditions::default() } else { Conditions::draw(&mut case) };
+        is_taken.then_some(WorldCase { case, conditions })
     }
 
-    fn run(&self, case: &SimCase, with_timeline: bool) -> Report {
-        let mut outcome = sim::run_with(self.protocol, case, with_timeline);
-        if case.seed.is_multiple_of(100) && sim::run_with(self.protocol, case, false).trace != outcome.trace {
+    fn run(&self, WorldCase { case, conditions }: &WorldCase, with_timeline: bool) -> Report {
+        let mut outcome = conditions.run(self.protocol, case, with_timeline);
+        if case.seed.is_multiple_of(100) && conditions.run(self.protocol, case, false).trace != outcome.trace
+        {
             outcome.violations.push(violation("P12", "a second run of the same case was another one".into()));
         }
 
@@ -66,13 +102,21 @@ impl Mode for World {
         }
     }
 
-    fn describe(&self, case: &SimCase) -> String {
-        let json = serde_json::to_string(case).expect("a case has plain values");
-        format!("for --case and the corpus: {json}")
+    fn describe(&self, case: &WorldCase) -> String {
+        format!("for --case and the corpus: {}", serde_json::json!(case))
     }
 
-    fn shrink(&self, case: SimCase, promise: &'static str) -> SimCase {
-        sim::shrink(&case, |smaller| self.broken_promise(smaller) == Some(promise), MAX_SHRINK_RUNS)
+    fn shrink(&self, WorldCase { case, mut conditions }: WorldCase, promise: &'static str) -> WorldCase {
+        let fails = |case: &SimCase, conditions| {
+            self.broken_promise(&WorldCase { case: case.clone(), conditions }) == Some(promise)
+        };
+        if fails(&case, Conditions::default()) {
+            conditions = Conditions::default();
+        }
+        WorldCase {
+            case: sim::shrink(&case, |smaller| fails(smaller, conditions), MAX_SHRINK_RUNS),
+            conditions,
+        }
     }
 
     fn should_reach(&self, situation: &str) -> bool {
@@ -97,7 +141,7 @@ impl Mode for Churn {
     }
 
     fn run(&self, case: &ChurnCase, with_timeline: bool) -> Report {
-        let outcome = case.run(with_timeline);
+        let outcome = with_scale(draw_scale(case.plan.seed), || case.run(with_timeline));
         Report {
             violations: outcome.violations,
             excuses: without_overlaps(outcome.excuses),
@@ -130,7 +174,7 @@ impl Mode for Orchestrator {
     }
 
     fn run(&self, case: &OrchestratorCase, with_timeline: bool) -> Report {
-        let outcome = case.run(with_timeline);
+        let outcome = with_scale(draw_scale(case.plan.seed), || case.run(with_timeline));
         Report {
             violations: outcome.violations,
             excuses: without_overlaps(outcome.excuses),
@@ -164,7 +208,7 @@ impl Mode for Admin {
     }
 
     fn run(&self, case: &AdminCase, with_timeline: bool) -> Report {
-        let (outcome, excuses) = flip_core::internal::sim::run_admin(case, with_timeline);
+        let (outcome, excuses) = with_scale(draw_scale(case.seed), || run_admin(case, with_timeline));
         let has_lost = !outcome.lost.is_empty();
         let counts = vec![
             ("accidents", case.accidents.len()),
@@ -178,7 +222,7 @@ impl Mode for Admin {
 
     fn shrink(&self, case: AdminCase, promise: &'static str) -> AdminCase {
         // It cannot catch a panic.
-        if promise == "panic" { case } else { case.shrink(promise) }
+        if promise == "panic" { case } else { with_scale(draw_scale(case.seed), || case.shrink(promise)) }
     }
 }
 
@@ -202,7 +246,7 @@ impl Mode for Week {
 
     fn run(&self, seed: &u64, with_timeline: bool) -> Report {
         let mut excuses = BTreeMap::new();
-        let (failure, timeline, counts) = match self {
+        let (failure, timeline, counts) = with_scale(draw_scale(*seed), || match self {
             Self::Survival => {
                 let outcome = sim::run_survival(*seed, with_timeline);
                 (outcome.failure, outcome.timeline, vec![("claims", outcome.claims)])
@@ -228,7 +272,7 @@ impl Mode for Week {
                 ];
                 (outcome.failure, outcome.timeline, counts)
             }
-        };
+        });
 
         let violations = Vec::from_iter(failure.map(|what| violation("week", what)));
         Report { violations, excuses, counts, timeline, digest: None }

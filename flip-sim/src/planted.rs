@@ -3,12 +3,12 @@
 use std::fmt::{Debug, Write};
 
 use flip_core::sim::planted::{Bug, ChurnBug, plant};
-use flip_core::sim::{AdminCase, ChurnCase, SimCase, SimProtocol, draw_for};
+use flip_core::sim::{AdminCase, ChurnCase, SimProtocol};
 
 use crate::corpus::Entry;
 use crate::figures::side_by_side;
 use crate::mode::Mode;
-use crate::modes::{Admin, Churn, World};
+use crate::modes::{Admin, Churn, World, WorldCase};
 
 /// The number of seeds to try for each directed case of the main world, and of churn.
 const DIRECTED_SEEDS: u64 = 40;
@@ -67,15 +67,18 @@ fn hunt_each<B: Copy + Debug + Sync>(
 }
 
 fn catch(bug: Bug, seeds: u64, corpus: &[Entry]) -> Option<Catch> {
-    let try_case = |protocol, name: &str, case: &SimCase| {
+    let try_case = |protocol, name: &str, case: &WorldCase| {
         fails_by(bug, &World { protocol, ..World::default() }, case, format!("{name}, {protocol}"))
     };
-    let try_seed = |protocol, seed| try_case(protocol, &format!("{seed} seeds"), &draw_for(protocol, seed));
+    let try_seed = |protocol, seed| {
+        try_case(protocol, &format!("{seed} seeds"), &World { protocol, ..World::default() }.draw(seed)?)
+    };
     // A case also depends on its seed, and any change of the code changes the effect of a seed.
     let try_directed = |protocol, seed: Option<u64>| {
         let mut directed = corpus.iter().filter(|entry| entry.name.starts_with("directed-"));
         directed.find_map(|entry| {
-            let case = SimCase { seed: seed.unwrap_or(entry.case.seed), ..entry.case.clone() };
+            let mut case = entry.case.clone();
+            case.case.seed = seed.unwrap_or(case.case.seed);
             try_case(protocol, &entry.name, &case)
         })
     };

@@ -8,6 +8,7 @@ mod swim;
 use bincode::config::{Configuration, Limit, LittleEndian, Varint};
 use bincode::{Decode, Encode};
 
+pub(crate) use self::swim::is_swim_ack;
 pub use self::swim::{SwimCodec, VerdictGate, swim_source};
 use super::limits;
 

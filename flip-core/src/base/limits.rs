@@ -220,9 +220,8 @@ pub const DEFAULT_PARALLEL_HOOKS: usize = 16;
 /// Time for which a holder keeps an item after its successor confirmed that it has it, for packets
 /// that are still in flight.
 pub const HANDOVER_LINGER_PERIOD: Duration = Duration::from_millis(100);
-/// The pause per item between two passes over all of them, if there are more than
-/// [`MAX_SMALL_CONFIG_ITEMS`]. It is many times what a pass takes, so that passes cannot saturate a
-/// node.
+/// The pause per item between two passes over all of them. It is many times what a pass takes, so
+/// that passes cannot saturate a node.
 pub(crate) const PER_ITEM_SWEEP_INTERVAL: Duration = Duration::from_micros(5);
 /// Initial backoff before a failed hook is retried. It doubles up to [`MAX_HOOK_BACKOFF`].
 pub const INITIAL_HOOK_BACKOFF: Duration = Duration::from_millis(250);
@@ -239,16 +238,13 @@ pub const FAILING_COOL_DOWN_PERIOD: Duration = Duration::from_secs(30);
 /// Time, or a multiple of it, for which servers with different configs wait before they settle
 /// which of them keeps an item.
 pub const CONFIG_SKEW_DELAY: Duration = Duration::from_secs(1);
-/// Number of items up to which leftovers of an earlier config are dropped as soon as they are not
-/// needed.
+/// A system with more items gets another hash, and its first homes in one round. All servers must
+/// agree on both.
 pub const MAX_SMALL_CONFIG_ITEMS: usize = 64;
-/// Additional delay for each item if there are more, because the search goes through all of them.
+/// Delay per item before leftovers of an earlier config are dropped. The search visits all items.
 pub const PER_ITEM_CLEANUP_DELAY: Duration = Duration::from_micros(20);
 /// Delay per item between two config changes, which limits the load with many items.
 pub const PER_ITEM_ADOPTION_DELAY: Duration = Duration::from_micros(20);
-/// A cluster with more servers than this is *large*, and saves work in many places. Up to this
-/// number, for example, each server that joins takes effect at once.
-pub(crate) const MAX_SMALL_CONFIG_SERVERS: usize = 16;
 /// Delay per server between two config changes in a large cluster. Without it, the work for servers
 /// that join at once grows with the cube of their number.
 pub(crate) const PER_SERVER_ADOPTION_DELAY: Duration = Duration::from_millis(2);

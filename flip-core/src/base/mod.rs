@@ -9,6 +9,7 @@ pub mod id;
 pub mod limits;
 pub(crate) mod member_stage;
 pub mod quorum;
+pub(crate) mod scale;
 pub(crate) mod secret;
 pub(crate) mod shell;
 pub mod text;

@@ -13,13 +13,13 @@ use crate::base::id::ItemId;
 use crate::base::limits;
 use crate::config::{Item, bounds};
 
-/// Calls `load` with only the first item of each system that has many plain items, and adds the
+/// Calls `load` with only the first item of each system that has several plain items, and adds the
 /// other items to the result. Returns none if the caller has to load all entries.
 pub(super) fn load_by_example(
     entries: &EffectiveEntries,
     load: impl FnOnce(&EffectiveEntries) -> Option<LoadedEntries>,
 ) -> Option<LoadedEntries> {
-    let is_shortened: Vec<_> = entries.systems.iter().map(has_many_plain_items).collect();
+    let is_shortened: Vec<_> = entries.systems.iter().map(has_plain_items).collect();
     if !is_shortened.contains(&true) {
         return None;
     }
@@ -73,8 +73,8 @@ fn shortened(entries: &EffectiveEntries, is_shortened: &[bool]) -> EffectiveEntr
     EffectiveEntries { cluster: cluster.clone(), servers: servers.clone(), systems, ..Default::default() }
 }
 
-fn has_many_plain_items(system: &EffectiveSystem) -> bool {
-    (limits::MAX_SMALL_CONFIG_ITEMS + 1..=bounds::ITEMS).contains(&system.items.len())
+fn has_plain_items(system: &EffectiveSystem) -> bool {
+    (2..=bounds::ITEMS).contains(&system.items.len())
         && system.items.iter().all(|(name, json)| is_only_name(name, json) && is_plain_item_name(name))
 }
 

@@ -147,3 +147,19 @@ impl RecordTable {
         Some(old.record)
     }
 }
+
+#[cfg(any(test, feature = "sweeps"))]
+impl RecordTable {
+    /// Asserts what the fields promise.
+    pub(super) fn validate(&self) {
+        let mut sums = vec![0u64; BUCKETS];
+        for (number, slots) in &self.buckets {
+            assert!(!slots.is_empty() && slots.is_sorted_by(|a, b| a.key < b.key));
+            for slot in slots {
+                assert_eq!((slot.key_hash, bucket(slot.key_hash)), (slot.key.hash(), *number));
+                sums[usize::from(*number)] = sums[usize::from(*number)].wrapping_add(slot.record_hash);
+            }
+        }
+        assert!(self.sums == sums && self.len == self.buckets.values().map(Vec::len).sum::<usize>());
+    }
+}

@@ -512,3 +512,21 @@ fn hash_sums(sums: &[u64]) -> u64 {
     }
     finalize_u64(blake3::Hasher::new_derive_key("flip catalog brief v1").update(input.as_flattened()))
 }
+
+#[cfg(any(test, feature = "sweeps"))]
+impl Catalog {
+    /// Asserts what the fields promise.
+    pub(crate) fn validate(&self) {
+        self.records.validate();
+        assert!(self.cached_records_hash.get().is_none_or(|hash| *hash == hash_sums(self.sums())));
+        assert!(self.floor <= self.count, "the next stamp must be above the floor");
+
+        for (key, record) in self.records() {
+            assert!(record.stamp.count <= self.count, "the next stamp must win over that of {key}");
+            assert!(
+                !self.is_tombstone(record) || record.stamp.count <= self.max_tombstone_count,
+                "{key} would never be purged"
+            );
+        }
+    }
+}

@@ -30,6 +30,7 @@ use crate::interface::{HostState, NodeInput};
 use crate::node::discovery::Discovery;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::partial_cut::PartialCut;
 use crate::node::replica::ReplicaManager;
 use crate::node::voters::VoterAgreement;
 
@@ -42,6 +43,7 @@ pub(crate) struct NodeParts {
     /// a node takes the voters from its config, as release 0.1.0 does (rule R9).
     pub(crate) voters: Option<VoterAgreement>,
     pub(super) discovery: Discovery,
+    pub(super) partial_cut: PartialCut,
     pub(super) was_asked_to_leave: bool,
 }
 
@@ -206,7 +208,7 @@ impl NodeParts {
         self.outlast_copy();
         self.advance_voter_agreement();
 
-        let Self { base, items, replica, voters, .. } = self;
+        let Self { base, items, replica, voters, partial_cut, .. } = self;
         items.apply_pending_changes(base);
 
         // An item or a server that the config no longer has is kept as a *leftover* for as long as
@@ -214,6 +216,7 @@ impl NodeParts {
         // config is then applied again without the leftover, which needs steps again.
         loop {
             base.members.update_quorum(&mut base.cx);
+            partial_cut.update(base);
             items.apply_pending_changes(base);
 
             update_leave_hold(base, replica, voters.as_ref());
@@ -233,6 +236,9 @@ impl NodeParts {
         items.send_new_releases(base);
         base.gossip.store_flags(&mut base.cx);
         base.flush();
+
+        #[cfg(any(test, feature = "sweeps"))]
+        self.validate();
     }
 
     pub(super) fn set_host_state(&mut self, state: HostState<'_>) {
@@ -252,6 +258,9 @@ impl NodeParts {
         }
         self.replica.replicate_batch(&mut self.base, written);
         self.schedule_voter_agreement();
+
+        #[cfg(any(test, feature = "sweeps"))]
+        self.validate_catalog();
     }
 
     /// Switches to the config that follows from the catalog, once it is due.

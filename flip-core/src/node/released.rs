@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::id::{ItemId, ItemRef};
+use crate::base::scale::Scale;
 use crate::base::time::Time;
 use crate::catalog::{Catalog, LocalSettings};
 use crate::config::{Config, Model};
@@ -27,7 +28,9 @@ impl Node {
     #[must_use]
     pub fn new(config: Arc<Config>, start: Start, now: Time) -> Self {
         let model = Arc::new(Model::from(&*config));
-        let mut node = Self { parts: NodeParts::new(model, start.generation, start.seed, start.keys, now) };
+        let mut node = Self {
+            parts: NodeParts::new(model, start.generation, start.seed, start.keys, Scale::default(), now),
+        };
         node.parts.base.cx.released_content_hash = Some(node.portable_content_hash());
         node
     }

@@ -11,6 +11,7 @@ use rand::{Rng, RngExt, SeedableRng};
 
 use crate::base::event::Event;
 use crate::base::id::{ItemRef, Peer};
+use crate::base::scale::Scale;
 use crate::base::time::Time;
 use crate::catalog::{Catalog, LocalSettings};
 use crate::config::privileges::PrivilegePlan;
@@ -23,6 +24,7 @@ use crate::node::discovery::Discovery;
 use crate::node::gossip::Gossip;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::partial_cut::PartialCut;
 use crate::node::leases::NodeLeases;
 use crate::node::membership::Membership;
 use crate::node::membership::seeds::SeedDiscovery;
@@ -118,6 +120,11 @@ impl Node {
     #[doc(hidden)]
     #[must_use]
     pub fn restore(setup: NodeSetup, now: Time) -> Self {
+        Self::restore_at_scale(setup, Scale::default(), now)
+    }
+
+    /// Like [`Self::restore`], for the simulator.
+    pub(crate) fn restore_at_scale(setup: NodeSetup, scale: Scale, now: Time) -> Self {
         let NodeSetup {
             config,
             seed,
@@ -140,7 +147,7 @@ impl Node {
             inspects_host,
         } = host;
 
-        let mut parts = NodeParts::new(config, generation, seed, keys, now);
+        let mut parts = NodeParts::new(config, generation, seed, keys, scale, now);
         parts.base.cx.is_federation = is_federation;
         parts.base.cx.wall_clock_at_start_ms = wall_clock_ms;
         if let Some(flags) = flags {
@@ -195,7 +202,16 @@ impl Node {
     #[must_use]
     pub fn detached(config: Arc<Config>, now: Time) -> Self {
         let (generation, seed, stored_keys) = (1, [0; 32], None);
-        Self { parts: NodeParts::new(Arc::new(Model::from(&*config)), generation, seed, stored_keys, now) }
+        Self {
+            parts: NodeParts::new(
+                Arc::new(Model::from(&*config)),
+                generation,
+                seed,
+                stored_keys,
+                Scale::default(),
+                now,
+            ),
+        }
     }
 }
 
@@ -206,6 +222,7 @@ impl NodeParts {
         generation: u64,
         seed: [u8; 32],
         stored_keys: Option<StoredKeys>,
+        scale: Scale,
         now: Time,
     ) -> Self {
         assert!(generation > 0, "generation zero means never seen");
@@ -219,11 +236,11 @@ impl NodeParts {
         let seals = PacketSealer::for_model(Arc::clone(&config), ring, rng.next_u64());
 
         let leases = NodeLeases::new(&config, rng.next_u64(), now);
-        let mut items = Items::new(&config, now);
+        let mut items = Items::new(&config, scale, now);
         let mut members = Membership::new(swim, &config, &seed, now);
         let replica = ReplicaManager::new(Arc::clone(&config), generation);
         let gossip = Gossip::new(config.servers.len());
-        let mut cx = Ctx::new(config, generation, seals, rng, now);
+        let mut cx = Ctx::new(config, generation, seals, rng, scale, now);
 
         cx.has_health_checks = items.health.has_checks;
         members.start(&mut cx, full_mesh);
@@ -241,7 +258,15 @@ impl NodeParts {
         items.choose_versions(&mut base);
         base.cx.event(Event::Started { generation });
         let discovery = Discovery::new(&seed, now);
-        Self { base, items, replica, voters: None, discovery, was_asked_to_leave: false }
+        Self {
+            base,
+            items,
+            replica,
+            voters: None,
+            discovery,
+            partial_cut: PartialCut::default(),
+            was_asked_to_leave: false,
+        }
     }
 
     /// Gives the node its catalog, and the settings of its own file that apply to this server alone

@@ -5,6 +5,9 @@
 //! of `p`, `m` pings in a row are lost with probability `p^m`. So a node estimates the loss to each
 //! peer from its own pings, and a case sends as many as bring that probability below one in a
 //! million.
+//!
+//! A ping counts as lost when a later one is answered, as in QUIC (RFC 9002 §6.1), and never by a
+//! timeout. So a slow path does not look like a lossy one.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -63,55 +66,77 @@ impl PendingPing {
 /// All pings in flight, and the state of each path.
 #[derive(Debug, Default)]
 pub struct PingTracker {
-    in_flight: BTreeMap<u32, PendingPing>,
+    /// By nonce, each with its number among the pings to its receiver.
+    in_flight: BTreeMap<u32, (PendingPing, u64)>,
     /// Nonces in the order in which they were sent.
     order: VecDeque<(Time, u32)>,
     /// The paths to all servers that were pinged. In a large cluster, those are few.
     paths: BTreeMap<usize, PeerPingStats>,
     /// Paths whose loss is not negligible. A large cluster has few of them.
     lossy: BTreeSet<usize>,
+    /// The answers of all servers together.
+    overall: Option<RoundTrip>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct PeerPingStats {
     /// Running estimate of the round-trip loss, from 0 to 1.
     loss: f64,
-    /// Pings that timed out since the last pong. They count as lost only if a pong follows, because
-    /// a dead peer is not a bad path.
-    timed_out: u32,
-    /// When the last pong came.
+    /// The number of pings that were sent.
+    sent: u64,
+    /// The number of the newest ping that was answered. None while the peer counts as absent,
+    /// because a dead peer is not a bad path.
+    last_answered: Option<u64>,
+    /// When the last answer came.
     last_pong: Option<Time>,
-    /// Running estimate of the round trip.
-    round_trip: Option<Duration>,
+    round_trip: Option<RoundTrip>,
+}
+
+/// The measured round-trip time of a path.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RoundTrip {
+    smoothed: Duration,
+    latest: Duration,
+}
+
+impl RoundTrip {
+    fn update(estimate: &mut Option<Self>, latest: Duration) {
+        let before = estimate.map_or(latest, |it| it.smoothed);
+        *estimate =
+            Some(Self { smoothed: (before * (RTT_EWMA_DIVISOR - 1) + latest) / RTT_EWMA_DIVISOR, latest });
+    }
+
+    /// Returns how long the next answer may take. This follows a rise at once.
+    pub(crate) fn expected(self) -> Duration {
+        self.smoothed.max(self.latest)
+    }
+
+    /// Returns how long answers take for sure. One late answer does not raise it.
+    pub(crate) fn lasting(self) -> Duration {
+        self.smoothed.min(self.latest)
+    }
 }
 
 impl PingTracker {
     /// Notes that a ping is sent.
     pub fn sent(&mut self, nonce: u32, ping: PendingPing) {
-        self.in_flight.insert(nonce, ping);
+        let path = self.paths.entry(ping.to).or_default();
+        path.sent += 1;
+        self.in_flight.insert(nonce, (ping, path.sent));
         self.order.push_back((ping.sent, nonce));
     }
 
     /// Processes a pong. Returns the ping that it answers, if this node sent that one to the same
     /// server.
     pub fn answered(&mut self, nonce: u32, from: usize, now: Time) -> Option<PendingPing> {
-        if self.in_flight.get(&nonce)?.to != from {
-            return None;
-        }
-        let ping = self.in_flight.remove(&nonce)?;
+        let (ping, number) = *self.in_flight.get(&nonce).filter(|(ping, _)| ping.to == from)?;
+        self.in_flight.remove(&nonce);
+        self.note_answer(from, ping.sent, now);
 
         let path = self.paths.entry(from).or_default();
-        // Silence before the first pong means that the peer was absent, not that pings were lost.
-        let lost = if path.last_pong.is_some() { path.timed_out } else { 0 };
-        update_loss(&mut path.loss, lost);
-        path.last_pong = Some(now);
-        path.timed_out = 0;
-
-        let took = now.since(ping.sent);
-        path.round_trip = Some(match path.round_trip {
-            Some(before) => (before * (RTT_EWMA_DIVISOR - 1) + took) / RTT_EWMA_DIVISOR,
-            None => took,
-        });
+        let skipped = path.last_answered.map_or(0, |last| number.saturating_sub(last + 1));
+        update_loss(&mut path.loss, u32::try_from(skipped).unwrap_or(u32::MAX));
+        path.last_answered = path.last_answered.max(Some(number));
 
         if path.loss < NEGLIGIBLE_LOSS {
             self.lossy.remove(&from);
@@ -121,29 +146,44 @@ impl PingTracker {
         Some(ping)
     }
 
-    /// Expires pings older than `timeout`.
+    /// Notes that a server has answered a ping or another request, which was sent at `sent`.
+    pub(crate) fn note_answer(&mut self, from: usize, sent: Time, now: Time) {
+        let path = self.paths.entry(from).or_default();
+        path.last_pong = Some(now);
+        RoundTrip::update(&mut path.round_trip, now.since(sent));
+        RoundTrip::update(&mut self.overall, now.since(sent));
+    }
+
+    /// Forgets pings older than `timeout`.
     pub fn give_up(&mut self, timeout: Duration, now: Time) {
         while let Some((sent, nonce)) = self.order.front().copied()
             && now.since(sent) > timeout
         {
             self.order.pop_front();
-            if let Some(ping) = self.in_flight.remove(&nonce) {
-                let path = self.paths.entry(ping.to).or_default();
-                path.timed_out = path.timed_out.saturating_add(1);
-            }
+            self.in_flight.remove(&nonce);
         }
     }
 
     /// Returns the running estimate of the round trip to a server; none before its first answer.
     #[must_use]
     pub fn round_trip(&self, server: usize) -> Option<Duration> {
+        Some(self.measured(server)?.smoothed)
+    }
+
+    pub(crate) fn measured(&self, server: usize) -> Option<RoundTrip> {
         self.paths.get(&server)?.round_trip
+    }
+
+    /// Returns the round trip by the answers of all servers.
+    pub(crate) const fn overall(&self) -> Option<RoundTrip> {
+        self.overall
     }
 
     /// Notes that a member is down or has left. The silence until its next pong does not count as
     /// loss.
     pub fn gone(&mut self, server: usize) {
         if let Some(path) = self.paths.get_mut(&server) {
+            path.last_answered = None;
             path.last_pong = None;
         }
     }
@@ -151,9 +191,11 @@ impl PingTracker {
     /// Remaps the indices for a new config. Pings to servers that are gone, or because of them, are
     /// forgotten.
     pub fn reindex(&mut self, to: &IndexMap) {
-        let Self { in_flight, order: _, paths, lossy } = self;
+        let Self { in_flight, order: _, paths, lossy, overall: _ } = self;
         let pings = std::mem::take(in_flight).into_iter();
-        *in_flight = pings.filter_map(|(nonce, ping)| Some((nonce, ping.reindexed(to)?))).collect();
+        *in_flight = pings
+            .filter_map(|(nonce, (ping, number))| Some((nonce, (ping.reindexed(to)?, number))))
+            .collect();
         to.by_server(paths);
         to.set_of_servers(lossy);
     }
@@ -186,7 +228,7 @@ impl PingTracker {
         self.in_flight.clear();
         self.order.clear();
         for path in self.paths.values_mut() {
-            path.timed_out = 0;
+            path.last_answered = None;
             path.last_pong = None;
         }
     }

@@ -96,6 +96,21 @@ impl Swim {
         self.runtime.min_probe_period = period;
     }
 
+    /// Runs the timers that are due. A probe that begins waits longer by the `round_trip` to its peer.
+    pub(crate) fn handle_timeout_with(&mut self, now: Time, round_trip: impl FnOnce(Peer) -> Duration) {
+        let before = self.runtime.open_probe;
+        self.handle_timeout(now);
+
+        if let Some((peer, _)) = self.runtime.open_probe.filter(|probe| Some(*probe) != before) {
+            self.runtime.extend_probe(round_trip(peer));
+        }
+    }
+
+    /// Returns when the last probe was sent, if it went to this peer and had no answer yet.
+    pub(crate) fn take_open_probe(&mut self, peer: Peer) -> Option<Time> {
+        self.runtime.open_probe.take_if(|(probed, _)| *probed == peer).map(|(_, sent)| sent)
+    }
+
     /// Runs the timers that are due.
     pub fn handle_timeout(&mut self, now: Time) {
         self.runtime.now = now;

@@ -90,7 +90,8 @@ impl SimWorld {
             addr,
             DaemonRun { stored, generation, wall_clock_ms: generation, entropy: seed },
         );
-        let mut node = Box::new(Node::restore(setup, here.clock.local(self.now)));
+        let mut node =
+            Box::new(Node::restore_at_scale(setup, super::scale::current(), here.clock.local(self.now)));
         let was_first_known = first.node.as_ref().is_some_and(|node| node.parts.base.members.ever_had_quorum);
         if first.next_release {
             node.speak_next_version();

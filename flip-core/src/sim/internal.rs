@@ -3,10 +3,12 @@
 use super::SimWorld;
 pub use super::admin::run_admin;
 pub use super::churn::{ChurnPlan, ChurnStep, ChurnWorld, Departure, Request, set_vote};
-pub use super::fleet::Disk;
 use super::fleet::Machine;
 pub use super::fleet::files::{ITEMS, founder_file, name_of};
+pub use super::fleet::{Congestion, Disk};
+pub use super::lasting::Conditions;
 pub use super::orchestrator::{BehindCut, Group, Orchestrator, OrchestratorPlan, Step, Stop, Workload};
+pub use super::scale::{draw_scale, with_scale};
 pub use super::user_cluster::draw as draw_for_config;
 use crate::node::Node;
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 use rand::rngs::StdRng;
+use serde::{Deserialize, Serialize};
 
 use super::fault::FaultLinks;
 use crate::base::time::Time;
@@ -14,6 +15,8 @@ pub(super) enum NetworkFault {
     Loss(FaultLinks, f64),
     Burst(FaultLinks, f64, Duration),
     Delay(FaultLinks, Duration),
+    /// The links are slow from this time on.
+    Slow(SlowLinks, Time),
     Duplicate(f64),
     Late(f64, Duration),
     Corrupt(f64),
@@ -25,6 +28,25 @@ pub(super) enum NetworkFault {
     Cut(FaultLinks),
     Split(Vec<u8>),
     Bridge(usize, Vec<u8>),
+}
+
+/// Links on which every datagram is late by the same time, as behind a full queue.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct SlowLinks {
+    pub(super) on: FaultLinks,
+    pub(super) delay_ms: u64,
+    /// When the delay begins, among the faults; none if it is there before the cluster starts.
+    pub(super) at_ms: Option<u64>,
+    /// How long it takes to grow from nothing.
+    pub(super) ramp_ms: u64,
+    /// True if the round trip fits `ping_timeout` and the lease. Such a delay excuses nothing, and is
+    /// never healed.
+    pub(super) fits: bool,
+}
+
+/// Returns the part of a delay that has built up after so long.
+pub(super) fn ramp_up(delay: Duration, ramp: Duration, after: Duration) -> Duration {
+    if after < ramp { delay.mul_f64(after.div_duration_f64(ramp)) } else { delay }
 }
 
 /// The fate of one datagram.
@@ -81,7 +103,7 @@ impl SimNetwork {
 
     /// Ends all faults.
     pub(super) fn calm(&mut self, now: Time) {
-        self.faults.clear();
+        self.faults.retain(|(_, fault)| matches!(fault, NetworkFault::Slow(slow, _) if slow.fits));
         self.update(now);
     }
 
@@ -123,11 +145,11 @@ impl SimNetwork {
         })
     }
 
-    /// True if neither direction carried anything since `since`.
+    /// True if one direction at least has carried nothing since `since`.
     pub(super) fn was_cut(&self, a: usize, b: usize, since: Time) -> bool {
         let cut =
             |from: usize, to: usize| self.links[from * self.hosts + to].cut.is_some_and(|at| at <= since);
-        cut(a, b) && cut(b, a)
+        cut(a, b) || cut(b, a)
     }
 
     /// Probability that a datagram of this link is lost independently.
@@ -207,6 +229,10 @@ impl SimNetwork {
                     let more = by.mul_f64(self.rng.random_range(0.0..=1.0));
                     fate.after = fate.after.map(|after| after + more);
                 }
+                NetworkFault::Slow(slow, from_time) if slow.on.has(from, to) && from_time <= now => {
+                    let [delay, ramp] = [slow.delay_ms, slow.ramp_ms].map(Duration::from_millis);
+                    fate.after = fate.after.map(|after| after + ramp_up(delay, ramp, now.since(from_time)));
+                }
                 NetworkFault::Duplicate(p) if self.rng.random_bool(p) => {
                     fate.again = Some(self.latency() * 3);
                 }
@@ -266,6 +292,7 @@ fn is_poor(fault: &NetworkFault, from: usize, to: usize) -> bool {
         NetworkFault::Burst(on, ..) | NetworkFault::Delay(on, _) | NetworkFault::Mtu(on, _) => {
             on.has(from, to)
         }
+        NetworkFault::Slow(slow, _) => slow.on.has(from, to) && !slow.fits,
         NetworkFault::Late(p, _) | NetworkFault::Corrupt(p) => *p > 0.05,
         _ => false,
     }

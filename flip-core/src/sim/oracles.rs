@@ -1,4 +1,5 @@
-//! Checks that compare the node's shortcuts with the slow way to the same result.
+//! Checks that are too slow for a daemon: those of the node's large states, and comparisons of its
+//! shortcuts with the slow way to the same result.
 //!
 //! A daemon of the system tests has this code too, because it shares its build with the simulator.
 //! So only a simulation switches the checks on. In the core's unit tests they are always on.
@@ -9,7 +10,8 @@ use crate::config::ModelItem;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::next::ItemDemand;
-
+use crate::node::parts::NodeParts;
+use crate::node::voters::VoterAgreement;
 use crate::placement::plan::place_all;
 
 /// With more items, a pass over all of them at each step would take too long.
@@ -27,6 +29,31 @@ pub(super) fn enable() {
 
 pub(crate) fn are_enabled() -> bool {
     ENABLED.get()
+}
+
+impl NodeParts {
+    /// Validates the states that any input may change.
+    pub(crate) fn validate(&self) {
+        let LowerLayers { cx, members, leases, .. } = &self.base;
+        if !are_enabled() {
+            return;
+        }
+
+        members.validate(cx);
+        self.voters.iter().for_each(VoterAgreement::validate);
+        if cx.config.item_count() <= MAX_ITEMS {
+            self.items.table.validate(&cx.config);
+            leases.holder.validate(|at| cx.item_index.id(at));
+            leases.voter.validate(|at| cx.item_index.id(at));
+        }
+    }
+
+    /// Validates the catalog after a write.
+    pub(crate) fn validate_catalog(&self) {
+        if let Some(catalog) = self.replica.catalog().filter(|_| are_enabled()) {
+            catalog.validate();
+        }
+    }
 }
 
 impl Items {

@@ -123,7 +123,8 @@ impl SimWorld {
 
         let host = &mut self.hosts[index];
         setup.host.is_fenced = host.fenced;
-        let mut node = Box::new(Node::restore(setup, host.clock.local(self.now)));
+        let mut node =
+            Box::new(Node::restore_at_scale(setup, super::scale::current(), host.clock.local(self.now)));
         host.speaks = WIRE_VERSION;
         if host.next_release {
             node.speak_next_version();

@@ -1,5 +1,5 @@
-//! Checks that agreements take effect: a verdict reaches every server in reach, and an item under a
-//! lease has a holder while all servers are well.
+//! Checks that agreements take effect: a verdict reaches every server in reach, and an item has a
+//! holder while a quorum could serve it.
 
 use std::time::Duration;
 
@@ -108,54 +108,81 @@ impl SimWorld {
         lease + self.checker.patience() + Duration::from_secs(2)
     }
 
-    /// P4: an item that needs a quorum has a holder soon after a quorum is well, if all other
-    /// servers are dead or cut off.
+    /// P4: an item that needs a quorum has a holder soon after a quorum could serve it.
     pub(super) fn judge_with_quorum(&mut self, item: usize, since: Time) {
         let bound = self.held_again_within(item);
-        let before = self.now - bound;
-        let well = |index: &usize| {
-            let host = &self.hosts[*index];
-            let before = self.undisputed_since(*index, before);
-            host.healthy_since.is_some_and(|at| at <= before)
-                && self.checker.runs_since(*index).is_some_and(|at| at <= before)
+        // A server in a partial cut says so after a lease, and digests pass that on.
+        let timing = &self.hosts[0].config.timing;
+        let relayed_bound = bound + self.lease * 2 + timing.digest_interval * 3;
+
+        let with_others_gone = self.serving_quorum(item, self.now - bound, false);
+        let quorum = with_others_gone.or_else(|| {
+            let is_overdue = self.now.since(since) >= relayed_bound;
+            self.serving_quorum(item, self.now - relayed_bound, true).filter(|_| is_overdue)
+        });
+
+        if let Some(hosts) = quorum {
+            if hosts.len() == self.hosts.len() || !self.may_await_former_lease(item, &hosts) {
+                self.note_why(item);
+                let what = format!("item {item} has no holder since {since}, and n{hosts:?} could serve it");
+                return self.broken("P4", what);
+            }
+            self.note_excuse("R13 (a server that has just started waits for a dead one's lease)");
+        }
+        self.queue.push(self.now + bound / 16, WorldEvent::Missing { item, since });
+    }
+
+    /// Returns a quorum that could have served an item ever since a time: its hosts were well and
+    /// reached each other. Each other host was dead or cut off from all of them. With
+    /// `allows_partial_cuts`, it may also have been well, behind links that worked or were cut.
+    fn serving_quorum(&self, item: usize, since: Time, allows_partial_cuts: bool) -> Option<Vec<usize>> {
+        if !self.checker.all_probe() || !self.checker.hook_patience.is_zero() || self.edited.is_some() {
+            return None;
+        }
+
+        let all = 0..self.hosts.len();
+        let is_well = |index: usize| {
+            let (host, since) = (&self.hosts[index], self.undisputed_since(index, since));
+            host.healthy_since.is_some_and(|at| at <= since)
+                && self.checker.runs_since(index).is_some_and(|at| at <= since)
                 && !host.leaving
-                && self.may_step_in(*index, item)
-                && self.names(*index, item)
+                && self.may_step_in(index, item)
+                && self.names(index, item)
         };
         let reach = |a: usize, b: usize| {
-            let before = self.undisputed_since(a, before);
-            a == b || self.network.was_good(a, b, before) && self.network.is_lossless(a, b)
+            let since = self.undisputed_since(a, self.undisputed_since(b, since));
+            a == b || self.network.was_good(a, b, since) && self.network.is_lossless(a, b)
         };
-        let (there, gone): (Vec<_>, Vec<_>) = (0..self.hosts.len()).partition(well);
-        let quorum = there.first().is_some_and(|any| {
-            let (voters, quorum) = self.voter_set(*any);
-            voters.iter().filter(|voter| there.contains(voter)).count() >= quorum
-        });
-        let is_gone = |gone: &usize| {
-            let is_away = self.checker.gone_since(*gone).is_some_and(|at| at <= before)
-                || there.iter().all(|index| self.network.was_cut(*index, *gone, before));
+        let is_cut = |a: usize, b: usize| self.network.was_cut(a, b, since);
+
+        let is_settled_outside = |outsider: usize, group: &[usize]| {
+            let is_dead = self.checker.gone_since(outsider).is_some_and(|at| at <= since);
+            let is_steady = allows_partial_cuts
+                && is_well(outsider)
+                && all.clone().all(|other| reach(outsider, other) || is_cut(outsider, other));
             // A second daemon in its place gets its items, and no kernel of this world shows them.
-            is_away && !self.was_replaced(*gone, before)
+            (is_dead || is_steady || group.iter().all(|member| is_cut(*member, outsider)))
+                && !self.was_replaced(outsider, since)
         };
-        let fine = quorum
-            && !self.lacks_granters(item, &there)
-            && self.checker.all_probe()
-            && self.checker.hook_patience.is_zero()
-            && self.edited.is_none()
-            && there.iter().any(|index| self.things[item].members[*index])
-            && gone.iter().all(is_gone)
-            && there.iter().all(|a| there.iter().all(|b| reach(*a, *b)));
-        if fine && !gone.is_empty() && self.may_await_former_lease(item, &there) {
-            self.note_excuse("R13 (a server that has just started waits for a dead one's lease)");
-            self.queue.push(self.now + bound / 16, WorldEvent::Missing { item, since });
-        } else if fine {
-            let what =
-                format!("item {item} has no holder since {since}, and n{there:?} are well, all others gone");
-            self.note_why(item);
-            self.broken("P4", what);
-        } else {
-            self.queue.push(self.now + bound / 16, WorldEvent::Missing { item, since });
-        }
+        let can_serve = |group: &Vec<usize>| {
+            let (voters, quorum) = self.voter_set(group[0]);
+            voters.iter().filter(|voter| group.contains(voter)).count() >= quorum
+                && !self.lacks_granters(item, group)
+                && group.iter().any(|index| self.things[item].members[*index])
+                && all.clone().all(|other| group.contains(&other) || is_settled_outside(other, group))
+        };
+
+        let well: Vec<_> = all.clone().filter(|index| is_well(*index)).collect();
+        let group_around = |first: &usize| {
+            let mut group = vec![*first];
+            for next in well.iter().filter(|next| *next != first) {
+                if group.iter().all(|member| reach(*member, *next)) {
+                    group.push(*next);
+                }
+            }
+            group
+        };
+        well.iter().map(group_around).find(can_serve)
     }
 
     /// Returns whether one of these servers has started too recently to take a `keep` address. A

@@ -14,7 +14,7 @@ use super::config_change::ConfigChange;
 use super::fault::{DiskAfterCrash, Fault};
 use super::ground_truth::ItemTally;
 use super::health::HealthCheckPlan;
-use super::network::NetworkFault;
+use super::network::{NetworkFault, SlowLinks};
 use super::plan::{SimCase, SimPlan};
 use super::planted;
 use super::protocol::SimProtocol;
@@ -60,6 +60,15 @@ pub fn run(case: &SimCase, timeline: bool) -> SimOutcome {
 /// Runs a case whose daemons have this protocol, unless its faults need another one.
 #[must_use]
 pub fn run_with(protocol: SimProtocol, case: &SimCase, timeline: bool) -> SimOutcome {
+    run_on_links(protocol, case, None, timeline)
+}
+
+pub(super) fn run_on_links(
+    protocol: SimProtocol,
+    case: &SimCase,
+    slow_links: Option<SlowLinks>,
+    timeline: bool,
+) -> SimOutcome {
     let faults = || case.faults.iter().map(|timed| &timed.fault);
     let has_failing_checks = faults().any(|fault| matches!(fault, Fault::Checks { .. }));
     let checks = case.plan.checks.or(has_failing_checks.then_some(HealthCheckPlan::DEFAULT));
@@ -73,12 +82,19 @@ pub fn run_with(protocol: SimProtocol, case: &SimCase, timeline: bool) -> SimOut
                     Fault::Edit { add: true } | Fault::Adopt { change: ConfigChange::AddItem, .. }
                 )
             });
-            run_config(case, &fixed_config(case, 0), &fixed_config(case, i64::from(adds_item)), timeline)
+            play(
+                case,
+                &fixed_config(case, 0),
+                &fixed_config(case, i64::from(adds_item)),
+                None,
+                slow_links,
+                timeline,
+            )
         }
         protocol => {
             let catalogs = SimCatalogs::of_case(case, protocol);
             let (config, universe) = catalogs.first_configs();
-            play(case, &config, &universe, Some(catalogs), timeline)
+            play(case, &config, &universe, Some(catalogs), slow_links, timeline)
         }
     }
 }
@@ -97,7 +113,7 @@ fn fixed_config(case: &SimCase, more: i64) -> Config {
 /// needs a file, so the daemons have none.
 #[must_use]
 pub fn run_config(case: &SimCase, config: &Config, universe: &Config, timeline: bool) -> SimOutcome {
-    play(case, config, universe, None, timeline)
+    play(case, config, universe, None, None, timeline)
 }
 
 pub(super) fn play(
@@ -105,6 +121,7 @@ pub(super) fn play(
     config: &Config,
     universe: &Config,
     catalogs: Option<SimCatalogs>,
+    slow_links: Option<SlowLinks>,
     timeline: bool,
 ) -> SimOutcome {
     #[cfg(feature = "sweeps")]
@@ -128,7 +145,9 @@ pub(super) fn play(
         Fault::Delay { by_ms, .. } | Fault::Late { by_ms, .. } => by_ms,
         _ => 0,
     });
-    world.checker.slowest = Duration::from_millis(slowest.max().unwrap_or(0)) + latency.1 * 4;
+    let lasting_delay = Duration::from_millis(slow_links.map_or(0, |slow| slow.delay_ms));
+    world.checker.slowest =
+        Duration::from_millis(slowest.max().unwrap_or(0)) + (latency.1 + lasting_delay) * 4;
     if case.faults.iter().any(|timed| matches!(timed.fault, Fault::Hooks { .. } | Fault::Interface { .. })) {
         world.checker.hook_patience =
             limits::MAX_HOOK_BACKOFF + limits::FAILING_COOL_DOWN_PERIOD + config.timing.hook_timeout * 2;
@@ -145,7 +164,7 @@ pub(super) fn play(
     // A host that was unhealthy does not come back sooner than that.
     world.checker.hook_patience += case.plan.checks.map_or(Duration::ZERO, HealthCheckPlan::patience);
     let begin = world.now;
-    SimPhases { case, timing: config.timing.clone() }.run(&mut world);
+    SimPhases { case, slow_links, timing: config.timing.clone() }.run(&mut world);
     (0..servers).for_each(|host| world.judge_attack(host));
     world.check_limits();
     world.close_overlaps();
@@ -176,6 +195,7 @@ const MAX_SMALL_CLUSTER: u32 = 9;
 
 struct SimPhases<'a> {
     case: &'a SimCase,
+    slow_links: Option<SlowLinks>,
     timing: Timing,
 }
 
@@ -190,6 +210,10 @@ impl SimPhases<'_> {
             10.. => super::reached!("world: cluster of more than nine servers"),
             _ => {}
         }
+        if let Some(slow) = self.slow_links.filter(|slow| slow.at_ms.is_none()) {
+            world.network.begin(0, NetworkFault::Slow(slow, world.now), world.now);
+        }
+
         let mut order = all.clone();
         order.shuffle(&mut world.rng);
         // Small clusters start one server after the other, large ones within a second. A server
@@ -230,6 +254,9 @@ impl SimPhases<'_> {
         let now = world.now;
         world.truth.reset(now);
         world.set_lookups_fail(true);
+        if let Some(slow @ SlowLinks { at_ms: Some(at_ms), .. }) = self.slow_links {
+            world.network.begin(0, NetworkFault::Slow(slow, now + Duration::from_millis(at_ms)), now);
+        }
         for (number, timed) in self.case.faults.iter().enumerate() {
             let at = world.begun + Duration::from_millis(timed.at_ms);
             world.queue.push(at, WorldEvent::Begin(number));

@@ -40,7 +40,7 @@ pub fn simulate_file(file: &ServerFile, kind: &str, seed: u64) -> Option<SimOutc
 
     let has_catalogs = !case.faults.iter().any(|timed| SimProtocol::needs_fixed_config(&timed.fault));
     let catalogs = has_catalogs.then(|| SimCatalogs::of_user(&case, file));
-    Some(play(&case, &config, &config, catalogs, false))
+    Some(play(&case, &config, &config, catalogs, None, false))
 }
 
 /// As `simulate_file`, for nodes that have only this config and no catalog.

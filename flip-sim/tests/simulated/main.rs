@@ -7,6 +7,7 @@ mod file_edits;
 mod orchestrator;
 mod referee;
 mod short_sweep;
+mod slow_links;
 mod snapshots;
 mod story;
 mod survival;

@@ -8,7 +8,7 @@ use flip_core::sim::{Disruption, OrchestratorCase};
 const DEPLOYMENT: Workload = Workload::Deployment { has_recover_after: false };
 
 const fn plan(workload: Workload, replicas: usize) -> OrchestratorPlan {
-    OrchestratorPlan { seed: 1, workload, replicas, has_colliding_ids: false, lists_voters: false }
+    OrchestratorPlan { seed: 1, workload, replicas, shards: 4, has_colliding_ids: false, lists_voters: false }
 }
 
 /// Draws the case that a seed had in release 0.1.2.

@@ -25,6 +25,9 @@ use super::{BINCODE_CONFIG, DecodeError};
 use crate::base::id::{Peer, ShortId};
 use crate::base::limits;
 
+/// The kind of the answer to a direct probe.
+const ACK_KIND: u8 = 1;
+
 /// foca's codec. An identity is a short id and a generation, and integers have variable length.
 #[derive(Clone, Debug)]
 pub struct SwimCodec(pub VerdictGate);
@@ -35,7 +38,7 @@ impl foca::Codec<Peer> for SwimCodec {
     fn encode_header(&mut self, header: &Header<Peer>, buf: impl BufMut) -> Result<(), DecodeError> {
         let (kind, number, other) = match &header.message {
             Swim::Ping(number) => (0, *number, None),
-            Swim::Ack(number) => (1, *number, None),
+            Swim::Ack(number) => (ACK_KIND, *number, None),
             Swim::PingReq { target, probe_number } => (2, *probe_number, Some(peer_to_wire(target))),
             Swim::IndirectPing { origin, probe_number } => (3, *probe_number, Some(peer_to_wire(origin))),
             Swim::IndirectAck { target, probe_number } => (4, *probe_number, Some(peer_to_wire(target))),
@@ -117,6 +120,12 @@ impl SwimCodec {
 pub fn swim_source(data: &[u8]) -> Option<Peer> {
     let (wire, _): (WireHeader, _) = bincode::decode_from_slice(data, BINCODE_CONFIG).ok()?;
     Some(peer_from_wire(wire.src))
+}
+
+/// Returns whether a SWIM datagram answers a direct probe.
+pub(crate) fn is_swim_ack(data: &[u8]) -> bool {
+    bincode::decode_from_slice(data, BINCODE_CONFIG)
+        .is_ok_and(|(wire, _): (WireHeader, _)| wire.kind == ACK_KIND)
 }
 
 /// Keeps foca from marking a member down before a quorum has agreed. The node and foca's codec

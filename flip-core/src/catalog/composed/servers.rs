@@ -70,9 +70,7 @@ impl ComposedModel {
             servers: self.servers_after(catalog, &server_keys),
             ..self.without_items.without_servers()
         };
-        let loaded = self.load_by_sample(&entries, &server_keys, local);
-        let LoadedEntries { config, mut warnings, .. } =
-            loaded.or_else(|| compose::load_effective(&entries, local).ok())?;
+        let LoadedEntries { config, mut warnings, .. } = compose::load_effective(&entries, local).ok()?;
         // This load has seen no items, so only its warnings about servers are taken. All other
         // warnings are carried over.
         warnings.retain(|warning| matches!(warning.key, CatalogKey::Server(_)));
@@ -253,21 +251,13 @@ mod tests {
     #[test]
     #[ignore = "sim"]
     fn a_patch_of_the_servers_equals_a_full_load() {
-        let (patches, _) = compare_patches(1, 40);
-        assert!(patches > 800, "only {patches} of 1,600 changes were patches");
+        let (few, many) = (compare_patches(1, 40), compare_patches(30, 20));
+        assert!(few > 800 && many > 100, "only {few} of 1,600 and {many} of 800 changes were patches");
     }
 
-    #[test]
-    #[ignore = "sim"]
-    fn a_patch_by_a_sample_of_the_servers_equals_a_full_load() {
-        let (_, samples) = compare_patches(30, 20);
-        assert!(samples > 100, "only {samples} of 800 changes were loaded by a sample");
-    }
-
-    /// Changes catalogs that begin with so many members at random. Returns the number of patches,
-    /// and of those among them that have loaded only a sample of the servers.
-    fn compare_patches(members: usize, seeds: u64) -> (usize, usize) {
-        let (mut patches, mut samples) = (0, 0);
+    /// Changes catalogs that begin with so many members at random. Returns the number of patches.
+    fn compare_patches(members: usize, seeds: u64) -> usize {
+        let mut patches = 0;
         for seed in 0..seeds {
             let mut rng = StdRng::seed_from_u64(seed);
             let (mut catalog, local) =
@@ -294,14 +284,12 @@ mod tests {
                     Some(patched) => {
                         same(&patched, &whole, &format!("seed {seed} step {step}: {entries:?}"));
                         patches += 1;
-                        let sample = known.load_by_sample(&whole.without_items, &changed, &local);
-                        samples += usize::from(sample.is_some());
                         patched
                     }
                     None => whole,
                 };
             }
         }
-        (patches, samples)
+        patches
     }
 }

@@ -19,6 +19,7 @@ pub(crate) use crate::node::channel::timer::NodeTimer;
 use crate::base::event::Event;
 use crate::base::id::{ItemId, ItemRef, ServerHash, ShortId};
 use crate::base::limits;
+use crate::base::scale::Scale;
 use crate::base::time::{Time, millis};
 use crate::config::{Config, IsolationPolicy, Model, ReleaseMechanism};
 use crate::interface::{CommandFailure, Effect, NodeOutput, ProgramSystems};
@@ -55,6 +56,7 @@ pub(crate) struct Ctx {
     pub(crate) released_config: OnceLock<Config>,
     /// The slot of each item of the config, so that tables about them are vectors.
     pub(crate) item_index: ItemIndex,
+    pub(crate) scale: Scale,
     /// True if any item has a health check.
     pub(crate) has_health_checks: bool,
     /// True if each "server" stands for a whole cluster, a site of a federation.
@@ -101,6 +103,7 @@ impl Ctx {
         generation: u64,
         seals: PacketSealer,
         rng: StdRng,
+        scale: Scale,
         now: Time,
     ) -> Self {
         let mut timers = Timers::default();
@@ -126,6 +129,7 @@ impl Ctx {
             counters: Counters::default(),
             changes: PendingChanges::default(),
             item_index: ItemIndex::of_model(&config),
+            scale,
             // The setup of the node fills in these flags afterwards.
             has_health_checks: false,
             is_federation: false,
@@ -167,12 +171,12 @@ impl Ctx {
     }
 
     pub(crate) fn is_large_cluster(&self) -> bool {
-        self.config.servers.len() > limits::MAX_SMALL_CONFIG_SERVERS
+        self.config.servers.len() > self.scale.small_cluster
     }
 
     /// Returns whether a pass over all items takes more than one turn.
     pub(crate) fn has_many_items(&self) -> bool {
-        self.item_index.len() > limits::MAX_ITEMS_PER_TURN
+        self.item_index.len() > self.scale.items_per_turn
     }
 
     /// Returns whether the cluster has so many servers or items that flip itself may cause stalls.

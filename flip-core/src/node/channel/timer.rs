@@ -61,6 +61,8 @@ pub(crate) enum NodeTimer {
     ScriptFacts,
     /// Compute the placement, because a server has been up for long enough to get items.
     HoldDownEnd,
+    /// Tell the others that this node has had no quorum for a lease.
+    PartialCut,
     /// Repeat a change of the keys.
     Keys,
     /// Drop the removed keys, which then open no more messages.
@@ -133,6 +135,7 @@ impl NodeTimer {
             | Self::Flags
             | Self::ScriptFacts
             | Self::HoldDownEnd
+            | Self::PartialCut
             | Self::Keys
             | Self::RetireKeys
             | Self::ContinueSteps

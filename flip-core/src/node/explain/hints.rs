@@ -8,6 +8,7 @@
 mod items;
 mod network;
 mod refused;
+mod round_trip;
 #[cfg(test)]
 mod tests;
 

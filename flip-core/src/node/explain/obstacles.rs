@@ -13,6 +13,7 @@ use crate::config::SystemKind;
 use crate::node::explain::Observer;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::faults::FaultKind;
+use crate::node::items::partial_cut::NO_QUORUM_FAULT;
 use crate::placement;
 use crate::report::status::CheckHealth;
 use crate::report::why::{FailedCheck, PlacementObstacle};
@@ -155,6 +156,10 @@ impl Observer<'_> {
                 let ongoing = unusable.filter(|unusable| unusable.returns_in_ms.is_none());
                 obstacles
                     .push(PlacementObstacle::Unhealthy { checks, trouble: ongoing.map(|link| link.why) });
+            }
+            Fitness::Unhealthy if fault == Some(FaultKind::NoQuorum) => {
+                let trouble = Some(NO_QUORUM_FAULT.to_owned());
+                obstacles.push(PlacementObstacle::Unhealthy { checks: Vec::new(), trouble });
             }
             Fitness::Unhealthy => {
                 let problem = self.reported_problem(at, server);

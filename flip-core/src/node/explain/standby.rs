@@ -12,6 +12,7 @@ use crate::config::Check;
 use crate::node::explain::Observer;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::faults::FaultKind;
+use crate::node::items::partial_cut::NO_QUORUM_FAULT;
 use crate::report::status::PROBLEMS_FACT;
 use crate::rules::view::Liveness;
 
@@ -86,6 +87,7 @@ impl Observer<'_> {
             FaultKind::Observe => "`observe` fails",
             FaultKind::Hooks => "hooks are failing",
             FaultKind::Unknown => "not fit",
+            FaultKind::NoQuorum => return NO_QUORUM_FAULT.to_owned(),
         };
         self.reported_problem(at, server)
             .map_or_else(|| what.to_owned(), |detail| format!("{what}: {detail}"))

@@ -19,6 +19,7 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
+use crate::base::coverage::reached;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
@@ -49,6 +50,8 @@ pub(crate) struct SyncState {
     digest_due: bool,
     /// When lost facts were last requested, by server.
     pub(super) facts_requested_at: BTreeMap<usize, Time>,
+    /// When the facts of any server last changed.
+    pub(super) facts_changed_at: Time,
     /// Since when all digests of other servers have differed from this node's.
     differs_since: Option<Time>,
     /// True once another server has sent all its flags, or a digest with the same flags as this
@@ -114,9 +117,15 @@ impl Gossip {
         self.sync.knows_flags |= digest.marks == own.marks;
         cx.history.record_digest_comparison(cx.hash_of(server), differs, cx.now);
 
-        // With many servers or items, some news is nearly always on its way, and the whole state is
-        // long.
-        let min_duration = if cx.can_be_overloaded() { limits::STALE_FACTS_TIMEOUT } else { Duration::ZERO };
+        // With many servers or items, the whole state is long. While facts keep changing there, a
+        // difference is more likely news that is on its way than a loss.
+        let has_news = cx.now.since(self.sync.facts_changed_at) < limits::STALE_FACTS_TIMEOUT;
+        let min_duration = if differs && cx.can_be_overloaded() && has_news {
+            reached!("scale: a differing digest was taken for news");
+            limits::STALE_FACTS_TIMEOUT
+        } else {
+            Duration::ZERO
+        };
         let keeps_differing = self.sync.has_differed_for(differs, min_duration, cx.now);
 
         // No digest covers *flaps*, the recent verdicts that prolong a server's hold-down. A server
@@ -132,7 +141,7 @@ impl Gossip {
     /// Exchanges the whole state with a server. Does nothing if the last exchange with any server
     /// began less than half a digest interval ago.
     pub(crate) fn request_state(&mut self, cx: &mut Ctx, members: &Membership, server: usize) {
-        let pause = cx.config.timing.digest_interval / 2 * members.overload_factor(cx);
+        let pause = cx.config.timing.digest_interval / 2;
         if self.sync.state_requested_at.is_some_and(|last| cx.now.since(last) < pause) {
             return;
         }
@@ -272,6 +281,7 @@ impl SyncState {
             has_repeated_request: _,
             digest_due: _,
             facts_requested_at,
+            facts_changed_at: _,
             differs_since: _,
             knows_flags: _,
         } = self;

@@ -64,7 +64,7 @@ impl Gossip {
 
         // If the facts stay missing, this path may drop datagrams of their length. The exchange of
         // the whole state can use TCP instead.
-        let fallback_delay = limits::STREAM_FALLBACK_DELAY * members.overload_factor(cx);
+        let fallback_delay = limits::STREAM_FALLBACK_DELAY + members.expected_round_trip(cx, server);
         if self.facts_missing_for(server, cx.now).is_some_and(|span| span >= fallback_delay) {
             self.request_state(cx, members, server);
         }
@@ -82,10 +82,10 @@ impl Gossip {
     /// Asks for a server's facts now or after a backoff, and again until they are there.
     fn fetch_facts(&mut self, cx: &mut Ctx, members: &Membership, server: usize) {
         // The backoff is half of the time for which the facts have been missing, within the bounds.
-        // `overload_factor` is 1, unless this node is short of processor time.
         let missing_for = self.facts_missing_for(server, cx.now).unwrap_or_default();
-        let backoff =
-            (missing_for / 2).max(MIN_REQUEST_BACKOFF * members.overload_factor(cx)).min(MAX_REQUEST_BACKOFF);
+        let backoff = (missing_for / 2)
+            .max(MIN_REQUEST_BACKOFF + members.expected_round_trip(cx, server))
+            .min(MAX_REQUEST_BACKOFF);
 
         // A server that does not read item messages runs an older release (see the module's doc).
         if !members.reads_item_messages(server) {

@@ -67,6 +67,7 @@ impl Gossip {
         cx.changes.step_all_items |= self.facts_missing_for(server, cx.now).is_some();
         self.note_facts_received(server, cx.now);
         self.revision += 1;
+        self.sync.facts_changed_at = cx.now;
 
         // Each change has the state of an item before and after. A server gives up an item that is
         // `Failing`, so a change to or from that state affects where the item belongs.

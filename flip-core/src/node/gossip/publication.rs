@@ -35,6 +35,7 @@ impl Gossip {
         let deltas = self.facts.apply_own(cx.config.me, update, cx.now);
         cx.facts_seq = self.facts.of(cx.config.me).seq;
         self.revision += 1;
+        self.sync.facts_changed_at = cx.now;
 
         let deltas: Vec<_> = deltas.into_iter().map(ItemMessage::Delta).collect();
         let whole = Message::Facts(self.own_facts_for_datagram(cx));

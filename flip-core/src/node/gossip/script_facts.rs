@@ -19,6 +19,9 @@ use crate::node::membership::Membership;
 use crate::report::status::PROBLEMS_FACT;
 use crate::wire::message::{MemberId, Message, ScriptFacts};
 
+/// The form of [`ServerScriptFacts::lacks_quorum`] on the wire. As a fact, older releases pass it on.
+const NO_QUORUM_FACT: &str = "flip/no-quorum";
+
 /// A script's change to this node's facts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ScriptFactUpdate {
@@ -44,6 +47,8 @@ pub(crate) struct ServerScriptFacts {
     seq: u32,
     pub(crate) facts: BTreeMap<String, String>,
     inactive: BTreeSet<String>,
+    /// True if it has had no quorum for a while; see `items::partial_cut`.
+    pub(crate) lacks_quorum: bool,
 }
 
 impl Gossip {
@@ -62,8 +67,7 @@ impl Gossip {
         check_fact_name(name)?;
         let is_daemon_fact = name == PROBLEMS_FACT;
 
-        let me = cx.config.me;
-        let mut published = self.scripts.servers.get(&me).cloned().unwrap_or_default();
+        let mut published = self.own_script_facts(cx);
         let changed = published.apply(update);
         if !changed {
             return Ok("unchanged".to_owned());
@@ -77,11 +81,35 @@ impl Gossip {
             return Err(describe_limits());
         }
 
+        self.publish_next_version(cx, members, published);
+        Ok("published to all servers".to_owned())
+    }
+
+    /// Tells all servers whether this node lacks a quorum, unless its scripts have left no room.
+    pub(crate) fn publish_lack_of_quorum(&mut self, cx: &mut Ctx, members: &Membership, lacks_quorum: bool) {
+        let mut published = ServerScriptFacts { lacks_quorum, ..self.own_script_facts(cx) };
+        if !published.is_within_limits() {
+            published.facts.remove(PROBLEMS_FACT);
+        }
+        if published.is_within_limits() {
+            self.publish_next_version(cx, members, published);
+        }
+    }
+
+    /// Returns whether a server has published that it lacks a quorum.
+    pub(crate) fn lacks_quorum(&self, members: &Membership, server: usize) -> bool {
+        self.script_facts_of(members, server).is_some_and(|published| published.lacks_quorum)
+    }
+
+    fn own_script_facts(&self, cx: &Ctx) -> ServerScriptFacts {
+        self.scripts.servers.get(&cx.config.me).cloned().unwrap_or_default()
+    }
+
+    fn publish_next_version(&mut self, cx: &mut Ctx, members: &Membership, mut published: ServerScriptFacts) {
         published.generation = cx.generation;
         published.seq += 1;
-        self.replace_script_facts(cx, members, me, published);
+        self.replace_script_facts(cx, members, cx.config.me, published);
         self.publish_script_facts(cx, members);
-        Ok("published to all servers".to_owned())
     }
 
     /// Sends this node's script facts again, because it has begun another generation.
@@ -117,7 +145,7 @@ impl Gossip {
         let message = ScriptFacts {
             about: MemberId { id: cx.config.servers[server].short.0, generation: published.generation },
             seq: published.seq,
-            facts: published.facts.iter().map(|(key, value)| (key.clone(), value.clone())).collect(),
+            facts: published.wire_facts().map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
             inactive: published.inactive.iter().cloned().collect(),
         };
         cx.send(to, &Message::Told(message));
@@ -134,10 +162,12 @@ impl Gossip {
             return;
         }
 
+        let mut facts = BTreeMap::from_iter(message.facts);
         let published = ServerScriptFacts {
             generation: message.about.generation,
             seq: message.seq,
-            facts: message.facts.into_iter().collect(),
+            lacks_quorum: facts.remove(NO_QUORUM_FACT).is_some(),
+            facts,
             inactive: message.inactive.into_iter().collect(),
         };
         if published.is_within_limits() {
@@ -154,6 +184,8 @@ impl Gossip {
         server: usize,
         published: ServerScriptFacts,
     ) {
+        cx.changes.needs_placement |= self.lacks_quorum(members, server) != published.lacks_quorum;
+
         let before: BTreeSet<_> = self.inactive_reasons(members, server).into_iter().collect();
         debug_assert!(published.is_within_limits(), "stored script facts must fit into a datagram");
 
@@ -234,15 +266,20 @@ impl ServerScriptFacts {
         }
     }
 
+    fn wire_facts(&self) -> impl Iterator<Item = (&str, &str)> {
+        let facts = self.facts.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+        facts.chain(self.lacks_quorum.then_some((NO_QUORUM_FACT, "")))
+    }
+
     /// Returns their approximate size in a datagram.
     fn encoded_size(&self) -> usize {
-        let facts = self.facts.iter().map(|(key, value)| key.len() + value.len() + 4);
+        let facts = self.wire_facts().map(|(key, value)| key.len() + value.len() + 4);
         facts.chain(self.inactive.iter().map(|reason| reason.len() + 2)).sum()
     }
 
     /// Returns whether they are within the limits.
     fn is_within_limits(&self) -> bool {
-        self.facts.len() <= limits::MAX_SCRIPT_FACTS
+        self.wire_facts().count() <= limits::MAX_SCRIPT_FACTS
             && self.inactive.len() <= limits::MAX_INACTIVE_REASONS
             && self.facts.keys().chain(&self.inactive).all(|name| is_valid_name(name))
             && self.encoded_size() <= limits::MAX_SCRIPT_FACTS_LEN

@@ -215,9 +215,10 @@ impl Items {
         }
 
         // `decided_at` may belong to an earlier move that was put off, so the answer has to be
-        // recent too: at most one suspicion window and one retransmission old. If the move was
-        // decided at this very instant, no ping can have been answered since.
-        let oldest_valid = now - (cx.config.timing.window() + limits::BROADCAST_RETRANSMIT_INTERVAL);
+        // recent too: at most one suspicion window and one retransmission old when it arrives. If
+        // the move was decided at this very instant, no ping can have been answered since.
+        let max_age = cx.config.timing.window() + limits::BROADCAST_RETRANSMIT_INTERVAL;
+        let oldest_valid = now - (max_age + members.expected_round_trip(cx, holder));
         let has_answered = alive_at.is_some_and(|alive_at| alive_at >= oldest_valid) && decided_at < now;
         if has_answered || is_drained_and_heard_by_voters(base, holder, decided_at, now) {
             return None;

@@ -10,14 +10,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::base::coverage::reached;
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::io::Lifetime;
+use crate::node::channel::ctx::Ctx;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::leases::{KernelLifetime, NodeLeases, SLOW_REFRESH_THRESHOLD};
+use crate::node::leases::{KernelLifetime, NodeLeases};
 use crate::rules::lease::MAX_KERNEL_EXPIRY_DELAY;
 
 /// The least time by which a refresh extends a leased address, if there are many.
@@ -79,7 +81,7 @@ impl Items {
             round.active_count += 1;
 
             let refresh = Refresh { at, current, wanted };
-            let is_due = refresh.is_due(&base.leases, now);
+            let is_due = refresh.is_due(&base.cx, &base.leases);
             if let Some(next) = refresh.next_check(is_due, now) {
                 round.wake_at(next);
             }
@@ -169,7 +171,8 @@ impl Refresh {
 
     /// Returns whether the new lifetime differs enough from the current one for a system call. The
     /// *gain* of a refresh is the time by which it puts off the expiry.
-    fn is_due(&self, leases: &NodeLeases, now: Time) -> bool {
+    fn is_due(&self, cx: &Ctx, leases: &NodeLeases) -> bool {
+        let now = cx.now;
         let Some(expires_at) = self.expires_at() else { return self.wanted.seconds != Lifetime::FOREVER };
         let length = Duration::from_secs(u64::from(self.wanted.seconds));
 
@@ -182,8 +185,13 @@ impl Refresh {
             // The required gain is at most half of the lifetime, so that even a lifetime of one
             // second leaves room for a late timer.
             LifetimeKind::Leased => {
-                let has_many = leases.holder.count() > SLOW_REFRESH_THRESHOLD;
-                let min_gain = if has_many { SLOW_REFRESH_INTERVAL } else { leases.tick_interval() };
+                let has_many = leases.holder.count() > cx.scale.eager_refreshes;
+                let min_gain = if has_many {
+                    reached!("scale: addresses were refreshed rarely");
+                    SLOW_REFRESH_INTERVAL
+                } else {
+                    leases.tick_interval()
+                };
                 now + length >= expires_at + min_gain.min(length / 2)
             }
             LifetimeKind::ExpiresWithDaemon => {

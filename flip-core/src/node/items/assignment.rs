@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use crate::base::coverage::reached;
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::config::{IsolationPolicy, SystemKind};
@@ -22,6 +23,7 @@ impl Items {
     pub(crate) fn request_placement(&mut self, base: &mut LowerLayers) {
         // With many items, the datagrams that wait come first.
         if base.cx.now < self.table.next_placement || base.cx.has_many_items() {
+            reached!("scale: a placement was put off");
             base.cx.timers.set_earlier(NodeTimer::DeferredPlacement, self.table.next_placement);
         } else {
             self.compute_placement(base);
@@ -44,6 +46,7 @@ impl Items {
         let has_link = self.has_any_link(base);
         base.members.set_link_up(&mut base.cx, has_link);
 
+        base.schedule_placement_for_partial_cuts();
         let live = base.members.live_servers(&base.cx);
         for system in 0..base.cx.config.systems.len() {
             let placed = self.place_over(base, system, &live);
@@ -180,6 +183,5 @@ impl Items {
 /// Returns the shortest pause between two placements that are not urgent.
 fn placement_interval(cx: &Ctx) -> Duration {
     // A server costs about as much as ten items.
-    let servers = if cx.is_large_cluster() { cx.config.servers.len() } else { 0 };
-    sweep_interval(cx.item_index.len() + 10 * servers)
+    sweep_interval(cx.item_index.len() + 10 * cx.config.servers.len())
 }

@@ -14,6 +14,7 @@ use crate::base::time::Time;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::eligibility::awaits_first_facts;
+use crate::placement::check_results::check_ids;
 use crate::placement::plan::{ClusterSnapshot, ClusterState, ItemCondition, ServerCondition};
 
 impl Items {
@@ -58,6 +59,12 @@ impl Items {
         for server in (0..cx.config.servers.len()).filter(|server| awaits_first_facts(base, *server)) {
             for at in cx.config.checked_items() {
                 items.entry(cx.item_id(at)).or_default().unfit.insert(server, Fitness::Young);
+            }
+        }
+
+        for (server, at) in base.items_lacking_quorum() {
+            for id in check_ids(&cx.config, at).into_iter().chain([cx.item_id(at)]) {
+                items.entry(id).or_default().unfit.insert(server, Fitness::Unhealthy);
             }
         }
 

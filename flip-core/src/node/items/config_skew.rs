@@ -17,6 +17,7 @@
 //! The functions here are called from an item's step. A server "must release all items" if it is
 //! drained, inactive or leaving. A *sharded* item has one holder at a time.
 
+use crate::base::coverage::reached;
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::limits::CONFIG_SKEW_DELAY;
@@ -63,6 +64,7 @@ impl Items {
         if !base.cx.can_be_overloaded() {
             self.look_for_stranded_items(base);
         } else if !base.members.all_have_this_config() {
+            reached!("scale: the search for stranded items was put off");
             base.cx.timers.set_earlier(NodeTimer::Inheritance, base.cx.now + CONFIG_SKEW_DELAY);
         }
     }

@@ -92,7 +92,8 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
         // Another server publishes the id of each failing check in `unfit`, among the ids of the
         // items for which it is unfit. So a check that is not listed there passes.
         let unfit = &self.base.gossip.facts.of(server).unfit;
-        ids.iter().map(|id| !unfit.contains_key(id)).collect()
+        let can_serve = !self.base.lacks_quorum_for(server, at);
+        ids.iter().map(|id| can_serve && !unfit.contains_key(id)).collect()
     }
 
     /// Returns whether the item's hooks have failed too often on the server. Facts from before the

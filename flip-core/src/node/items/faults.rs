@@ -58,6 +58,8 @@ pub(crate) enum FaultKind {
     Hooks = 11,
     /// The server is unfit, and does not say why.
     Unknown = 12,
+    /// The server has no quorum, so it cannot take the item (`partial_cut`). This has no marker.
+    NoQuorum = 13,
 }
 
 impl FaultKind {
@@ -95,6 +97,8 @@ impl Items {
     pub(crate) fn fault_on(&self, base: &LowerLayers, server: usize, at: ItemRef) -> Option<FaultKind> {
         let marked = if server == base.cx.config.me {
             self.own_fault(base, at)
+        } else if base.lacks_quorum_for(server, at) {
+            Some(FaultKind::NoQuorum)
         } else {
             published_fault(base, server, at)
         };
@@ -110,6 +114,8 @@ impl Items {
         // The marker of a marker is its item.
         let marked = |id: ItemId| FaultKind::WITH_MARKER.iter().find_map(|it| cx.find_item(it.marker(id)));
         let elsewhere = published.filter_map(move |id| cx.find_item(*id).or_else(|| marked(*id)));
+
+        let elsewhere = elsewhere.chain(base.items_lacking_quorum().map(|(_, at)| at));
 
         self.links.affected_items(&cx.config).chain(self.preflights.items().copied()).chain(elsewhere)
     }

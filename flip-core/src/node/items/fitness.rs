@@ -66,6 +66,7 @@ impl Items {
         let mut published = base.cx.others().flat_map(|server| base.gossip.facts.of(server).unfit.keys());
         self.links.affected_items(&base.cx.config).next().is_some()
             || !self.preflights.is_empty()
+            || base.items_lacking_quorum().next().is_some()
             || published.any(|id| !MemberStage::is_marker(*id))
     }
 
@@ -75,6 +76,9 @@ impl Items {
     pub(crate) fn fitness_on(&self, base: &LowerLayers, server: usize, at: ItemRef) -> Fitness {
         if server == base.cx.config.me {
             return self.own_fitness(at);
+        }
+        if base.lacks_quorum_for(server, at) {
+            return Fitness::Unhealthy;
         }
         let Some(facts) = base.gossip.current_facts(&base.members, server) else { return Fitness::Fit };
         facts.unfit.get(&base.cx.item_id(at)).copied().unwrap_or_default()

@@ -45,7 +45,7 @@ impl Items {
 
         let next_request = &mut self.table.item_mut(at).acquisition.next_request;
         if *next_request <= base.cx.now {
-            *next_request = base.cx.now + REQUEST_INTERVAL * base.members.overload_factor(&base.cx);
+            *next_request = base.cx.now + REQUEST_INTERVAL;
             for holder in holders {
                 self.handover_requests.entry(holder).or_default().push(base.cx.item_id(at).0);
             }

@@ -16,9 +16,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::base::coverage::reached;
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef};
-use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 use crate::config::{IsolationPolicy, Model};
@@ -166,11 +166,9 @@ impl Items {
             return;
         }
 
-        let is_large_config = base.cx.item_index.len() > limits::MAX_SMALL_CONFIG_ITEMS;
-        if is_large_config && !self.table.hooks.is_empty() {
-            // The factor is 1, unless this node is overloaded.
-            let delay = RELEASE_BATCH_DELAY * base.members.overload_factor(&base.cx);
-            base.cx.timers.set_earlier(NodeTimer::Lease, base.cx.now + delay);
+        if base.cx.has_many_items() && !self.table.hooks.is_empty() {
+            reached!("scale: a release waited for others");
+            base.cx.timers.set_earlier(NodeTimer::Lease, base.cx.now + RELEASE_BATCH_DELAY);
         } else {
             self.send_releases(base);
         }

@@ -61,6 +61,7 @@ pub(crate) mod observed;
 pub(crate) mod outdated;
 pub(crate) mod own_address;
 mod own_facts;
+pub(crate) mod partial_cut;
 pub(crate) mod pending_changes;
 pub(crate) mod post;
 mod preflight;
@@ -80,6 +81,7 @@ mod without_quorum;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::ItemId;
+use crate::base::scale::Scale;
 use crate::base::time::Time;
 use crate::config::Model;
 use crate::config::index_map::IndexMap;
@@ -127,8 +129,12 @@ pub(crate) struct Items {
 
 impl Items {
     /// Returns the items of a node that has just started.
-    pub(crate) fn new(config: &Model, now: Time) -> Self {
-        Self { table: ItemTable::new(config, now), health: HealthChecks::new(config, now), ..Self::default() }
+    pub(crate) fn new(config: &Model, scale: Scale, now: Time) -> Self {
+        Self {
+            table: ItemTable::new(config, scale, now),
+            health: HealthChecks::new(config, now),
+            ..Self::default()
+        }
     }
 
     /// Remaps positions after a config change. Returns the new position of each health check, and

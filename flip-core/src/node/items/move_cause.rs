@@ -158,7 +158,8 @@ impl Items {
             reason
         } else if self.is_given_up(base, at, server) {
             Reason::HookFailed
-        } else if self.has_been_away(base, at, server) {
+        } else if self.has_been_away(base, at, server) || members.is_near_verdict(cx, server, cx.now) {
+            // The successor's facts may overtake the verdict.
             Reason::Failover
         } else if self.fault_on(base, server, at) == Some(FaultKind::Returning) {
             Reason::Unusable
@@ -176,11 +177,11 @@ impl Items {
             return None;
         }
 
-        let is_unusable = self.fault_on(base, server, at) == Some(FaultKind::Unusable);
-        Some(if is_unusable || !base.cx.has_health_check(at) {
-            Reason::Unusable
-        } else {
-            Reason::HealthCheck
+        Some(match self.fault_on(base, server, at) {
+            Some(FaultKind::NoQuorum) => Reason::Failover,
+            Some(FaultKind::Unusable) => Reason::Unusable,
+            _ if base.cx.has_health_check(at) => Reason::HealthCheck,
+            _ => Reason::Unusable,
         })
     }
 

@@ -103,7 +103,7 @@ impl Items {
 
     /// Applies the new states that a server has published. Returns whether placement is outdated.
     fn apply_fact_changes(&mut self, base: &LowerLayers, server: usize, changes: ItemStateChanges) -> bool {
-        let mut is_placement_outdated = false;
+        let mut is_placement_outdated = base.is_in_partial_cut(server);
         for (id, _, state) in changes {
             let Some(at) = base.cx.find_item(id) else { continue };
             is_placement_outdated |= self.outdates_placement(server, at, state);

@@ -15,9 +15,11 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
+use crate::base::coverage::reached;
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::limits;
+use crate::base::scale::{Scale, pause_for};
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 use crate::io::HookAction;
@@ -27,10 +29,6 @@ use crate::node::items::base::LowerLayers;
 
 /// A node counts as overloaded if steps have been waiting for this long without a break.
 const MAX_BACKLOG_AGE: Duration = Duration::from_millis(500);
-
-/// With many items, only so many steps follow an input at once. Renewals wait in the socket behind
-/// other datagrams, so each of those has to be cheap.
-const MAX_STEPS_PER_INPUT: usize = 16;
 
 /// The items that a sweep is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,6 +60,7 @@ pub(crate) struct StepQueue {
     /// The earliest time for the next sweep.
     next_sweep: Time,
     systems: Vec<SystemHookQueue>,
+    scale: Scale,
 }
 
 /// The hooks of one system.
@@ -106,9 +105,7 @@ impl Items {
             }
 
             let mut next = self.table.queue.next_batch();
-            if base.cx.item_index.len() > limits::MAX_SMALL_CONFIG_ITEMS {
-                next.retain(|at| !self.can_skip_step(base, *at));
-            }
+            next.retain(|at| !self.can_skip_step(base, *at));
             self.step_each(base, &next);
         }
 
@@ -172,6 +169,7 @@ impl Items {
             return;
         }
 
+        reached!("scale: steps were left to the next turn");
         base.cx.timers.set_earlier(NodeTimer::ContinueSteps, base.cx.now);
         base.leases.note_backlog(&mut base.cx);
         if base.cx.now > *self.table.queue.behind_since.get_or_insert(base.cx.now) + MAX_BACKLOG_AGE {
@@ -181,10 +179,11 @@ impl Items {
 }
 
 impl StepQueue {
-    pub(crate) fn new(systems: usize) -> Self {
+    pub(crate) fn new(systems: usize, scale: Scale) -> Self {
         Self {
             requested_sweep: Some(Sweep::All),
             systems: vec![SystemHookQueue::default(); systems],
+            scale,
             ..Self::default()
         }
     }
@@ -201,6 +200,7 @@ impl StepQueue {
             now: _,
             next_sweep,
             systems,
+            scale: _,
         } = self;
 
         let mut before = std::mem::take(systems);
@@ -238,6 +238,11 @@ impl StepQueue {
         self.due.contains(&at) || self.sweep_remaining.contains(&at)
     }
 
+    #[cfg(any(test, feature = "sweeps"))]
+    pub(super) fn running_hooks(&self) -> usize {
+        self.systems.iter().map(|queue| queue.running + queue.announcing).sum()
+    }
+
     pub(crate) const fn begin_turn(&mut self, now: Time) {
         self.now = now;
         if self.may_dequeue() {
@@ -269,8 +274,8 @@ impl StepQueue {
     /// only when the timer `ContinueSteps` has allowed the next batch.
     pub(crate) fn is_due(&self, items: usize) -> bool {
         let steps = self.pending_step_count(items);
-        let at_once =
-            if items > limits::MAX_ITEMS_PER_TURN { MAX_STEPS_PER_INPUT } else { limits::MAX_ITEMS_PER_TURN };
+        let per_turn = self.scale.items_per_turn;
+        let at_once = if items > per_turn { self.scale.steps_per_input() } else { per_turn };
         (self.is_sweep_due() || steps > 0) && (steps <= at_once || self.is_next_batch_allowed)
     }
 
@@ -297,7 +302,7 @@ impl StepQueue {
 
         // A sweep that fits into this turn covers those of its items that are scheduled or waiting.
         // In a longer sweep they stay queued, so that they need not wait for its end.
-        if items.len() <= limits::MAX_ITEMS_PER_TURN {
+        if items.len() <= self.scale.items_per_turn {
             self.due.retain(|at| items.binary_search(at).is_err());
             for queue in &mut self.systems {
                 queue.waiting.retain(|(_, at)| items.binary_search(at).is_err());
@@ -311,12 +316,12 @@ impl StepQueue {
         self.is_next_batch_allowed = false;
 
         let mut next = Vec::new();
-        while next.len() < limits::MAX_ITEMS_PER_TURN
+        while next.len() < self.scale.items_per_turn
             && let Some(at) = self.due.pop_first()
         {
             next.push(at);
         }
-        let swept = self.sweep_remaining.len().min(limits::MAX_ITEMS_PER_TURN);
+        let swept = self.sweep_remaining.len().min(self.scale.items_per_turn);
         next.extend(self.sweep_remaining.drain(..swept));
         next
     }
@@ -326,7 +331,7 @@ impl StepQueue {
     }
 
     const fn may_dequeue(&self) -> bool {
-        self.dequeued < limits::MAX_ITEMS_PER_TURN
+        self.dequeued < self.scale.items_per_turn
     }
 
     /// Returns the next item that waits for a slot of its system, unless this turn has had enough.
@@ -390,7 +395,7 @@ impl StepQueue {
     }
 
     pub(crate) fn has_free_announcement_slot(&self, system: usize) -> bool {
-        self.systems[system].announcing < limits::REANNOUNCE_BATCH_SIZE
+        self.systems[system].announcing < self.scale.parallel_announcements()
     }
 
     /// Gives an item another step when an announcement of its system has ended.
@@ -401,10 +406,7 @@ impl StepQueue {
 
 /// Returns the shortest pause between two sweeps over so many items.
 pub(super) fn sweep_interval(items: usize) -> Duration {
-    if items <= limits::MAX_SMALL_CONFIG_ITEMS {
-        return Duration::ZERO;
-    }
-    limits::PER_ITEM_SWEEP_INTERVAL * u32::try_from(items).unwrap_or(u32::MAX)
+    pause_for(items, limits::PER_ITEM_SWEEP_INTERVAL)
 }
 
 #[cfg(test)]
@@ -454,7 +456,7 @@ mod tests {
     fn many_items_are_stepped_in_batches() {
         let many = 2 * limits::MAX_ITEMS_PER_TURN + 1;
         let all = || (0..many).map(|item| ItemRef { system: 0, item });
-        let mut queue = StepQueue::new(1);
+        let mut queue = StepQueue::new(1, Scale::default());
         assert!(!queue.is_due(many), "others have their turn first");
         queue.allow_next_batch();
         assert!(queue.is_due(many));
@@ -482,7 +484,7 @@ mod tests {
 
     #[test]
     fn few_items_are_stepped_at_once() {
-        let mut queue = StepQueue::new(1);
+        let mut queue = StepQueue::new(1, Scale::default());
         assert!(queue.is_due(0), "even if there are none");
         assert_eq!(next_batch(&mut queue, 0), []);
         assert!(queue.is_sweep_done() && !queue.is_due(0));

@@ -10,7 +10,6 @@ use std::collections::BTreeSet;
 
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
-use crate::base::limits;
 use crate::config::ItemProperty;
 use crate::config::index_map::IndexMap;
 use crate::node::items::Items;
@@ -39,10 +38,6 @@ impl Items {
     /// Returns the items that a sweep gives a step, in ascending order.
     pub(super) fn items_to_sweep(&self, base: &LowerLayers, sweep: Sweep) -> Vec<ItemRef> {
         let config = &base.cx.config;
-        if config.item_count() <= limits::MAX_SMALL_CONFIG_ITEMS {
-            return config.item_refs().collect();
-        }
-
         let mut items = self.table.unsettled.clone();
         if sweep == Sweep::All {
             items.extend(&self.table.with_local_state);

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef, ServerHash};
+use crate::base::scale::Scale;
 use crate::base::time::Time;
 use crate::catalog::balance::awaits_first_round;
 use crate::config::Model;
@@ -110,7 +111,7 @@ impl ItemSlot {
 
 impl ItemTable {
     /// Returns the table for a config, with no item here.
-    pub(crate) fn new(config: &Model, now: Time) -> Self {
+    pub(crate) fn new(config: &Model, scale: Scale, now: Time) -> Self {
         Self {
             items: config
                 .systems
@@ -124,7 +125,7 @@ impl ItemTable {
             next_hook_id: 1,
             post_hooks: PendingPostHooks::new(config.systems.len()),
             is_placement_pending: true,
-            queue: StepQueue::new(config.systems.len()),
+            queue: StepQueue::new(config.systems.len(), scale),
             ..Self::default()
         }
     }
@@ -336,5 +337,30 @@ impl ItemTable {
     /// Returns the host that answers for an item on the network.
     pub(crate) fn responder(&self, at: ItemRef) -> Option<ProbeResponder> {
         self.item(at).acquisition.holder_probe?.responder
+    }
+}
+
+#[cfg(any(test, feature = "sweeps"))]
+impl ItemTable {
+    /// Asserts what the fields promise.
+    pub(crate) fn validate(&self, config: &Model) {
+        let lengths = config.systems.iter().map(|system| system.items.len());
+        assert!(self.items.iter().map(Vec::len).eq(lengths), "each item of the config has a slot");
+        assert!(self.unsettled.iter().chain(&self.moving).all(|at| config.has_item(*at)));
+
+        let mut running = 0;
+        for at in config.item_refs() {
+            let is_in_standby = self.item(at).state == ItemState::Standby;
+            assert_eq!(self.with_local_state.contains(&at), !self.slot(at).has_default_state(), "{at:?}");
+            assert_eq!(self.not_in_standby.contains(&at), !is_in_standby, "{at:?}");
+
+            if let Some((hook, action)) = self.running_hook(at) {
+                assert_eq!(self.hooks.get(&hook), Some(&(at, action)));
+                running += 1;
+            }
+        }
+        assert_eq!(self.hooks.len(), running, "each running hook is that of its item");
+        assert_eq!(self.queue.running_hooks(), running, "each running hook has a slot");
+        assert_eq!(self.member_batch, None, "a batch ends within its input");
     }
 }

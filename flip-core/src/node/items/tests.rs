@@ -9,7 +9,7 @@ use crate::base::time::Time;
 use crate::config::{Config, HookSettings, IsolationPolicy, OnExit, ReleaseMechanism, SystemKind};
 use crate::interface::NodeInput;
 use crate::io::{Change, Command, HookAction, HookCall, Input, Output, PostCall};
-use crate::node::{Node, Start};
+use crate::node::{LowerLayers, Node, Start};
 use crate::testing;
 use crate::testing::cluster::{ITEM, MS, TestCluster};
 
@@ -351,7 +351,10 @@ fn a_stray_goes_while_its_holder_keeps_the_item() {
     cluster.ask(0, drain(true));
     cluster.run(MS(5_000));
     let [holder] = cluster.holders()[..] else { panic!("{:?}", cluster.holders()) };
-    cluster.nodes[0].parts.base.members.assume_other_config(holder);
+    let LowerLayers { cx, members, .. } = &mut cluster.nodes[holder].parts.base;
+    cx.voters_hash ^= 1;
+    cx.others().for_each(|peer| members.forget_config(peer));
+    cluster.run(MS(2_000));
     cluster.ask(0, drain(false));
     cluster.events.clear();
     cluster.feed(0, NodeInput::Observed { item: ITEM, present: true });

@@ -89,7 +89,9 @@ impl NodeLeases {
 
         for server in overdue {
             self.heartbeats_expected.remove(&server);
-            let awaits_answer = self.has_heartbeat && self.holder.digest(server).is_some();
+            // The entry may be from the time when the cluster was small.
+            let awaits_answer =
+                self.has_heartbeat && members.is_full_mesh(cx) && self.holder.digest(server).is_some();
             if !members.view.is_up(server) || !(awaits_answer || self.voter.owes(server, cx.now)) {
                 continue;
             }

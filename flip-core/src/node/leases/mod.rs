@@ -36,8 +36,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::base::id::{ItemId, ItemRef, ServerHash};
+use crate::base::quorum;
 use crate::base::time::Time;
-use crate::base::{limits, quorum};
 use crate::config::{Model, ReleaseMechanism};
 use crate::node::leases::addresses::LeasedAddresses;
 use crate::node::leases::busy::Backlog;
@@ -52,15 +52,11 @@ use crate::wire::voters::TokenVote;
 /// Pause between claims on an item that was just released.
 const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Number of claimed items above which addresses are refreshed as rarely as their lifetime allows.
-/// For each one, the kernel goes through all IPv6 addresses of the interface.
-pub(crate) const SLOW_REFRESH_THRESHOLD: usize = 200;
-
 /// The leases of a node, as a holder and as a voter. Most tables are by an item's position in the
 /// `ItemIndex`.
 pub(crate) struct NodeLeases {
     /// The promises of this node as a voter.
-    voter: LeaseVoter,
+    pub(crate) voter: LeaseVoter,
     /// The longest lease for which a promise of this voter may still be valid. That length is
     /// stored, because the quarantine after the next start must last at least as long.
     longest_promise: LongestPromise,
@@ -122,8 +118,6 @@ pub(crate) struct NodeLeases {
     leftover_commands_until: Time,
     /// The circumstances, such as an overload, in which `lease` differs from the config's value.
     conditions: LeaseConditions,
-    /// True in a large cluster, where holders renew less often to spare the voters.
-    has_many_holders: bool,
     /// True if renewals take the place of most pings; see [`heartbeat`].
     pub(crate) has_heartbeat: bool,
     backlog: Backlog,
@@ -175,7 +169,6 @@ impl NodeLeases {
             commands: BTreeMap::new(),
             leftover_commands_until: Time::ZERO,
             conditions: LeaseConditions::default(),
-            has_many_holders: config.servers.len() > limits::MAX_SMALL_CONFIG_SERVERS,
             has_heartbeat: heartbeat::has_heartbeat(config),
             backlog: Backlog::default(),
             has_hook_leases: has_hook_leases(config),
@@ -268,22 +261,15 @@ impl PendingClaim {
 struct RenewalState {
     /// When the newest one was sent.
     sent: Option<Time>,
-    /// When the newest answered one was sent.
-    acknowledged: Option<Time>,
-    /// Number of renewals in a row that were sent without an answer to the one before.
-    unanswered: u32,
+    /// When the first one was sent of those that have had no answer, nor a later one.
+    unanswered_since: Option<Time>,
+    /// Number of renewals that were sent after that one.
+    repetitions: u32,
     /// When the last claims were sent, until this voter answers them. Before the answer, a renewal
     /// would name fewer items than the voter may have granted.
     claims_sent_at: Option<Time>,
     /// How long the voter's last answer to a claim or a renewal took.
     round_trip: Duration,
-}
-
-impl RenewalState {
-    /// Returns whether the newest renewal was answered.
-    fn is_acknowledged(&self) -> bool {
-        self.sent.is_none_or(|sent| self.acknowledged.is_some_and(|done| done >= sent))
-    }
 }
 
 /// How long the kernel keeps an address without a refresh.

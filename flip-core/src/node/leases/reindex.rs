@@ -3,7 +3,6 @@
 //! move.
 
 use crate::base::id::ItemId;
-use crate::base::limits;
 use crate::config::Model;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::Ctx;
@@ -74,7 +73,6 @@ impl NodeLeases {
             commands: _,
             leftover_commands_until: _,
             conditions: _,
-            has_many_holders,
             has_heartbeat,
             has_hook_leases,
             backlog: _,
@@ -115,7 +113,6 @@ impl NodeLeases {
 
         // The remaining fields follow from the new config.
         *in_use = uses_leases_or_lifetimes(config);
-        *has_many_holders = config.servers.len() > limits::MAX_SMALL_CONFIG_SERVERS;
         *has_hook_leases = super::has_hook_leases(config);
         *has_heartbeat = heartbeat::has_heartbeat(config);
         self.set_length(lease);

@@ -10,8 +10,7 @@
 //!    disagreed, the holder sends it all claims again (a *resync*).
 //!
 //! So a renewal costs the same for one item as for thousands. A *tick* is a 32nd of the lease's
-//! length. `has_many_holders` is true in a cluster of more than 16 servers, where holders renew and
-//! retry less often to spare the voters.
+//! length. In a large cluster, holders renew and retry less often, to spare the voters.
 //!
 //! A lease needs only a quorum. So where renewals are the heartbeat (`heartbeat.rs`), a holder at
 //! rest renews in *rounds*: each goes to the quorum of voters that have waited longest. The other
@@ -21,10 +20,11 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
+use crate::base::coverage::reached;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
-use crate::node::leases::{NodeLeases, RenewalState, SLOW_REFRESH_THRESHOLD};
+use crate::node::leases::{NodeLeases, RenewalState};
 use crate::node::membership::Membership;
 use crate::wire::message::{Message, RenewRequest, RenewResponse};
 use crate::wire::voters::VoterMessage;
@@ -58,7 +58,7 @@ impl NodeLeases {
         // With many holders, no renewal is sent early: the load on the voters matters more than the
         // wake-ups.
         let interval = self.renewal_interval(cx);
-        let early = if self.has_many_holders { Duration::ZERO } else { interval / 2 };
+        let early = if cx.is_large_cluster() { Duration::ZERO } else { interval / 2 };
         for voter in voters {
             if self.is_renewal_due(
                 cx,
@@ -129,10 +129,11 @@ impl NodeLeases {
         self.holder.digest(voter)?;
         let Some(renewal) = self.renewals.get(&voter) else { return Some(Time::ZERO) };
 
-        let retries_soon =
-            !renewal.is_acknowledged() && renewal.unanswered < MAX_FAST_RENEWALS && members.view.is_up(voter);
-        let pause = if retries_soon { self.renewal_timeout(cx, renewal) } else { pause };
-        let due = renewal.sent.map(|sent| sent + pause);
+        let retries_soon = renewal.repetitions < MAX_FAST_RENEWALS && members.view.is_up(voter);
+        let due = renewal.sent.map(|sent| match renewal.unanswered_since {
+            Some(since) if retries_soon => self.repetition_due(cx, renewal, since).min(sent + pause),
+            _ => sent + pause,
+        });
 
         // A voter of an older release refuses a renewal whose digest lacks grants that are still on
         // their way. So unanswered claims postpone the renewal, but by at most two ticks, however
@@ -142,12 +143,13 @@ impl NodeLeases {
         Some(due.max(postponed).unwrap_or(Time::ZERO))
     }
 
-    /// Returns after how long an unanswered renewal is repeated: after one tick, or with many
-    /// holders after two ticks plus one for every other repetition, so that a slow voter does not
-    /// get even more load. The result is at least two round trips, but at most the usual interval.
-    fn renewal_timeout(&self, cx: &Ctx, renewal: &RenewalState) -> Duration {
-        let ticks = if self.has_many_holders { 2 + renewal.unanswered / 2 } else { 1 };
-        (self.tick_interval() * ticks).max(2 * renewal.round_trip).min(self.renewal_interval(cx))
+    /// Returns when a renewal is repeated that has had no answer `since` then. The first repetition
+    /// waits for the round trip, and the others follow after a tick each. In a large cluster they
+    /// back off, so that a slow voter does not get even more load.
+    fn repetition_due(&self, cx: &Ctx, renewal: &RenewalState, since: Time) -> Time {
+        let ticks = if cx.is_large_cluster() { 2 + renewal.repetitions / 2 } else { 1 };
+        let overdue_at = since + renewal.round_trip * 3 / 2;
+        overdue_at.max(renewal.sent.unwrap_or(since) + self.tick_interval() * ticks)
     }
 
     /// Returns the time between two renewals: an eighth of the lease, but at least 200 ms. It is
@@ -155,7 +157,8 @@ impl NodeLeases {
     /// holders. A heartbeat takes up to a third, unless this node is busy.
     pub(crate) fn renewal_interval(&self, cx: &Ctx) -> Duration {
         let quarter = self.lease / 4;
-        let usual = if self.has_many_holders {
+        let usual = if cx.is_large_cluster() {
+            reached!("scale: leases were renewed less often");
             quarter
         } else {
             (self.lease / 8).max(MIN_RENEWAL_INTERVAL.min(quarter))
@@ -173,7 +176,8 @@ impl NodeLeases {
     pub(crate) fn send_renewal(&mut self, cx: &mut Ctx, voter: usize) {
         let Some(digest) = self.holder.digest(voter) else { return };
         let renewal = self.renewals.entry(voter).or_default();
-        renewal.unanswered = if renewal.is_acknowledged() { 0 } else { renewal.unanswered.saturating_add(1) };
+        renewal.repetitions = renewal.unanswered_since.map_or(0, |_| renewal.repetitions.saturating_add(1));
+        renewal.unanswered_since.get_or_insert(cx.now);
         renewal.sent = Some(cx.now);
 
         let renew = RenewRequest {
@@ -260,7 +264,7 @@ impl NodeLeases {
     pub(crate) fn on_renewed(
         &mut self,
         cx: &mut Ctx,
-        members: &Membership,
+        members: &mut Membership,
         voter: usize,
         renewed: RenewResponse,
     ) {
@@ -273,8 +277,13 @@ impl NodeLeases {
         let sent = Time::from_nanos(renewed.sent);
         let renewal = self.renewals.entry(voter).or_default();
         if sent <= cx.now {
-            renewal.acknowledged = renewal.acknowledged.max(Some(sent));
+            if renewal.unanswered_since.is_some_and(|since| since <= sent) {
+                // Later renewals may be on their way.
+                renewal.unanswered_since = renewal.sent.filter(|newest| *newest > sent);
+                renewal.repetitions = 0;
+            }
             self.note_round_trip(voter, sent, cx.now);
+            members.on_answer(cx, voter, sent);
             self.note_renewal_answer(cx, members, voter);
             if self.is_majority_late(cx) {
                 self.claim_window.shrink();
@@ -288,7 +297,7 @@ impl NodeLeases {
             // the claims that it checks one by one (`detached`), and with the addresses whose
             // lifetime in the kernel it refreshes.
             let has_many =
-                self.shared.detached().len().max(self.kernel_lifetimes.len()) > SLOW_REFRESH_THRESHOLD;
+                self.shared.detached().len().max(self.kernel_lifetimes.len()) > cx.scale.eager_refreshes;
             let pause = if has_many { self.tick_interval() } else { Duration::ZERO };
             cx.timers.set_earlier(NodeTimer::Lease, cx.now + pause);
         } else if self.voters_to_resync.insert(voter) {

@@ -117,6 +117,7 @@ impl Membership {
         }
 
         self.open_case(cx, server, CaseCause::Ballot);
+        self.end_overdue_window(cx, server);
         if ballot.about.generation > known_generation
             && self.cases.get(&server).is_some_and(|case| case.ballot_sent_at.is_some())
         {
@@ -202,6 +203,10 @@ impl Membership {
     /// Returns true while any open case has a Down ballot, and so may soon become a verdict. The
     /// placement of items waits for such a case.
     pub(crate) fn others_near_verdict(&self, cx: &Ctx, now: Time) -> bool {
-        self.cases.keys().any(|server| !self.down_ballots(cx, *server, now).is_empty())
+        self.cases.keys().any(|server| self.is_near_verdict(cx, *server, now))
+    }
+
+    pub(crate) fn is_near_verdict(&self, cx: &Ctx, server: usize, now: Time) -> bool {
+        self.cases.contains_key(&server) && !self.down_ballots(cx, server, now).is_empty()
     }
 }

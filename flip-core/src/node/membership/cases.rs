@@ -18,6 +18,7 @@
 
 use std::time::Duration;
 
+use crate::base::coverage::reached;
 use crate::base::event::{AbstainReason, CaseCause, Event};
 use crate::base::quorum;
 use crate::base::time::Time;
@@ -76,7 +77,7 @@ impl Membership {
     pub(crate) fn advance_case(&mut self, cx: &mut Ctx, server: usize) {
         let Some(case) = self.cases.get(&server) else { return };
         let no_ballot_before = self.records.get(server).no_ballot_before;
-        if case.window.pings_sent >= self.pings_per_window(cx, case) && cx.now >= no_ballot_before {
+        if case.window.pings_sent >= self.pings_per_window(cx, server, case) && cx.now >= no_ballot_before {
             self.conclude_window(cx, server);
         }
 
@@ -104,16 +105,41 @@ impl Membership {
         self.records.get_mut(server).no_ballot_before = until;
     }
 
-    /// Returns the number of unanswered pings that end a window. Packet loss and overload raise it.
-    fn pings_per_window(&self, cx: &Ctx, case: &Case) -> u32 {
+    /// Returns the number of unanswered pings that end a window. Packet loss and a slow path raise
+    /// it.
+    fn pings_per_window(&self, cx: &Ctx, server: usize, case: &Case) -> u32 {
         let timing = &cx.config.timing;
         let contact_loss = case.contact_loss(self.contact_pings_per_round(cx), cx.config.quorum);
         let member_losses = self.pings.losses().filter(|(server, _)| self.view.is_up(*server));
         let worst_loss = member_losses.map(|(_, loss)| loss).fold(contact_loss, f64::max);
 
         let extra_pings =
-            self.extra_wait_under_overload(cx).div_duration_f32(timing.case_ping_interval()) as u32;
+            self.extra_wait(cx, server, case).div_duration_f32(timing.case_ping_interval()) as u32;
         (pings_needed(worst_loss, timing.case_pings) + extra_pings) * ping_density(cx, case)
+    }
+
+    /// Returns how much longer the first window of a case lasts that another server has asked for.
+    /// A case of this node's own begins only when a probe has waited that long.
+    fn extra_wait(&self, cx: &Ctx, server: usize, case: &Case) -> Duration {
+        if case.is_silent() || !matches!(case.cause, CaseCause::Ballot | CaseCause::Suspicion) {
+            return Duration::ZERO;
+        }
+
+        // That server has asked after a quarter of `ping_timeout`, and its pong may still come. A Down
+        // ballot shows that it has not. One more ping makes up for the rounding.
+        let timing = &cx.config.timing;
+        let is_confirmed = self.is_near_verdict(cx, server, cx.now);
+        let rest_of_timeout =
+            if is_confirmed { Duration::ZERO } else { timing.open_after() + timing.case_ping_interval() };
+        rest_of_timeout + self.expected_round_trip(cx, server)
+    }
+
+    /// Ends the window of a case if it has only gone on for lack of another voter's ballot.
+    pub(super) fn end_overdue_window(&mut self, cx: &mut Ctx, server: usize) {
+        let Some(case) = self.cases.get(&server) else { return };
+        if case.window.pings_sent > self.pings_per_window(cx, server, case) {
+            cx.timers.set_earlier(NodeTimer::Case(server), cx.now);
+        }
     }
 
     /// Records whether any item has a working link here.
@@ -232,6 +258,7 @@ impl Membership {
         if !cx.can_be_overloaded() || (cx.is_voter() && !self.has_recent_stall(cx.now)) {
             return 1;
         }
+        reached!("scale: cases shared their pings");
         self.cases.len().div_ceil(CASES_AT_FULL_RATE) as u32
     }
 

@@ -183,7 +183,9 @@ impl ServerRecord {
     /// the server runs another config.
     fn format_of(&self, cx: &Ctx, digest: u32) -> Option<DigestFormat> {
         let digest_in = |format| fold_config_digest(cx.voters_hash, cx.content_hashes.in_format(format));
-        self.possible_formats(cx).iter().copied().find(|format| digest_in(*format) == digest)
+        // The digest may be from before the server knew which formats this node reads.
+        let mut formats = self.possible_formats(cx).iter().copied().chain(self.config.format);
+        formats.find(|format| digest_in(*format) == digest)
     }
 
     fn format_to_send(&self, cx: &Ctx) -> DigestFormat {

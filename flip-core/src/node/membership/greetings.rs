@@ -14,6 +14,7 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 
+use crate::base::coverage::reached;
 use crate::base::limits;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
@@ -56,7 +57,7 @@ impl Membership {
         // `backoff` is a lower bound for the pause until the next round, even if
         // `schedule_discovery` resets the doubling interval. It is longer while a large cluster is
         // overloaded.
-        let backoff = mass_join_delay(missing.len()).min(limits::MAX_GREETING_BACKOFF);
+        let backoff = mass_join_delay(cx, missing.len()).min(limits::MAX_GREETING_BACKOFF);
         let backoff = backoff.max(self.min_greeting_backoff(cx)) * self.overload_factor(cx);
         self.discovery_interval = self.discovery_interval.max(backoff);
         self.earliest_discovery = cx.now + backoff;
@@ -85,11 +86,10 @@ impl Membership {
     /// Asks the voters whether they have removed this server, which would explain their silence.
     fn ask_whether_removed(&mut self, cx: &mut Ctx) {
         // A node that is *isolated* (it sees no quorum, or no other server) asks all voters. It
-        // does not ask in the round at its very start, when nobody could be heard yet, nor if
-        // overload explains the silence. Otherwise, once its startup is over, it asks only the
-        // silent voters: servers that were removed together may be a quorum by their outdated
-        // config.
-        if self.removal.is_isolated() && cx.now > cx.started && !self.is_quorum_lost_to_overload(cx) {
+        // does not ask in the round at its very start, when nobody could be heard yet. Otherwise,
+        // once its startup is over, it asks only the silent voters: servers that were removed
+        // together may be a quorum by their outdated config.
+        if self.removal.is_isolated() && cx.now > cx.started {
             self.query_removal(cx);
         } else if self.startup_until(cx, cx.now).is_none() && (!self.view.all_up() || self.is_removed()) {
             self.query_silent_voters(cx);
@@ -125,7 +125,11 @@ impl Membership {
     /// that starts greets all others, so they need not greet it often.
     fn min_greeting_backoff(&self, cx: &Ctx) -> Duration {
         let is_established = cx.is_large_cluster() && self.ever_had_quorum && !self.is_in_startup_grace(cx);
-        if is_established && !self.view.all_up() { LARGE_CLUSTER_GREETING_BACKOFF } else { Duration::ZERO }
+        if !is_established || self.view.all_up() {
+            return Duration::ZERO;
+        }
+        reached!("scale: greetings backed off");
+        LARGE_CLUSTER_GREETING_BACKOFF
     }
 
     /// Pings a server that is not up.
@@ -151,6 +155,6 @@ impl Membership {
 
 /// Returns how much longer so many servers may take to come up if they join at once. They all ask
 /// the same few members, and each has to shake hands with all others.
-pub(super) fn mass_join_delay(servers: usize) -> Duration {
-    Duration::from_millis(40) * servers.saturating_sub(limits::MAX_SMALL_CONFIG_SERVERS) as u32
+pub(super) fn mass_join_delay(cx: &Ctx, servers: usize) -> Duration {
+    Duration::from_millis(40) * servers.saturating_sub(cx.scale.small_cluster) as u32
 }

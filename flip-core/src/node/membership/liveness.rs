@@ -96,6 +96,7 @@ impl Membership {
         if cx.is_voter()
             && generation >= self.view.get(server).generation
             && self.last_heard(server).is_none_or(|heard| cx.now.since(heard) > recent)
+            && !self.is_renewing(cx, server)
         {
             self.open_case(cx, server, CaseCause::Suspicion);
         }

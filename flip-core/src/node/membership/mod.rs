@@ -308,3 +308,25 @@ impl Membership {
 fn named_hashes(config: &Model) -> BTreeSet<ServerHash> {
     config.servers.hashes()[..config.named_servers()].iter().copied().collect()
 }
+
+#[cfg(any(test, feature = "sweeps"))]
+impl Membership {
+    /// Asserts what the fields promise.
+    pub(crate) fn validate(&self, cx: &Ctx) {
+        assert_eq!(self.has_quorum, self.quorum_since.is_some());
+        assert_eq!(self.ever_had_quorum, self.first_quorum_at.is_some());
+        assert_eq!(self.ever_had_quorum && !self.has_quorum, self.isolated_since.is_some());
+        assert!(self.view.get(cx.config.me).generation <= cx.generation || self.leaving.is_some());
+        assert_eq!(self.skewed_servers, self.records.with_other_config(cx), "the cache is outdated");
+
+        for (&server, case) in &self.cases {
+            assert!(
+                server != cx.config.me && !self.is_gone(server),
+                "a case about {server} can have no result"
+            );
+            assert!(cx.timers.has(&NodeTimer::Case(server)), "the case about {server} would never end");
+            assert!(case.ballot_sent_at.is_none() || cx.is_voter(), "only a voter casts a ballot");
+            assert!(case.ballot_sent_at.is_none() || !case.abstained);
+        }
+    }
+}

@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use crate::base::coverage::reached;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::node::channel::ctx::Ctx;
@@ -24,7 +25,11 @@ impl Membership {
     /// time for each item. That work would keep an overloaded node stalled.
     pub(crate) fn overload_factor(&self, cx: &Ctx) -> u32 {
         let is_overloaded = self.has_recent_stall(cx.now) || self.expects_load(cx.now);
-        if cx.can_be_overloaded() && is_overloaded { OVERLOAD_FACTOR } else { 1 }
+        if !cx.can_be_overloaded() || !is_overloaded {
+            return 1;
+        }
+        reached!("scale: pauses were stretched by overload");
+        OVERLOAD_FACTOR
     }
 
     /// Records that work on thousands of items or entries is ahead, which may stall some members.
@@ -32,14 +37,8 @@ impl Membership {
         self.load_expected_until = now + LOAD_PERIOD;
     }
 
-    pub(crate) fn expects_load(&self, now: Time) -> bool {
+    fn expects_load(&self, now: Time) -> bool {
         now < self.load_expected_until
-    }
-
-    /// Returns whether overload explains that this node has just lost its quorum. To look for
-    /// another cause would add to the load of the voters.
-    pub(crate) fn is_quorum_lost_to_overload(&self, cx: &Ctx) -> bool {
-        self.overload_factor(cx) > 1 && self.has_just_lost_quorum(cx)
     }
 
     /// Returns the shortest pause between two publications of this node's facts. Each publication
@@ -48,24 +47,12 @@ impl Membership {
         if !cx.is_large_cluster() {
             return Duration::ZERO;
         }
+        reached!("scale: facts were published less often");
         let per_server = if self.has_recent_stall(cx.now) {
             limits::PER_SERVER_OVERLOAD_FACTS_INTERVAL
         } else {
             limits::PER_SERVER_FACTS_INTERVAL
         };
         (per_server * cx.config.servers.len() as u32).min(limits::MAX_FACTS_INTERVAL)
-    }
-
-    /// Returns how much longer this node pings a suspected server before it votes that server down.
-    /// The more often this node has just stalled, the more likely that server is only starved too
-    /// (local health awareness, as in Lifeguard).
-    pub(crate) fn extra_wait_under_overload(&self, cx: &Ctx) -> Duration {
-        if self.overload_factor(cx) == 1 {
-            Duration::ZERO
-        } else if self.expects_load(cx.now) {
-            limits::MAX_STALL_PROBE_BACKOFF
-        } else {
-            self.stall_backoff.delay
-        }
     }
 }

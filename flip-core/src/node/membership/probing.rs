@@ -5,7 +5,8 @@
 //! [`probe_schedule`](super::probe_schedule) computes. In a larger cluster, the SWIM gossip
 //! protocol chooses whom to probe, and reports a missing answer to `on_probe_failed`.
 //!
-//! An unanswered probe opens a [case](super::cases). A pong closes the case.
+//! An unanswered probe opens a [case](super::cases). A pong closes the case, even a late one, and
+//! so does the answer to a renewal. All waits grow by the measured round trip.
 
 use std::time::Duration;
 
@@ -16,8 +17,13 @@ use crate::base::time::Time;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
 use crate::node::membership::probe_schedule::ProbeTiming;
-use crate::rules::loss::{PendingPing, PingPurpose};
+use crate::rules::loss::{PendingPing, PingPurpose, RoundTrip};
 use crate::wire::message::{Message, Ping};
+
+/// Returns how long after its ping a pong is accepted. A server that answers late is not silent.
+pub(crate) fn pong_timeout(cx: &Ctx) -> Duration {
+    cx.config.timing.ping_timeout * 4
+}
 
 impl Membership {
     /// Sends a ping to a server.
@@ -74,13 +80,20 @@ impl Membership {
         }
     }
 
-    /// Returns how long after its ping a pong is accepted. Normally that is the time after which a
-    /// case opens (`open_after`). A cluster with much work allows the duration of a case
-    /// (`window`), and more under overload, because each ignored pong leaves a case open, whose
-    /// pings would delay all answers even more.
-    pub(crate) fn pong_timeout(&self, cx: &Ctx) -> Duration {
-        let timing = &cx.config.timing;
-        if cx.can_be_overloaded() { timing.window() * self.overload_factor(cx) } else { timing.open_after() }
+    /// Counts the answer to another request than a ping, which was sent at `sent`, like a pong.
+    pub(crate) fn on_answer(&mut self, cx: &mut Ctx, server: usize, sent: Time) {
+        // After a stall, the time of an answer says nothing about its path.
+        if cx.now.since(sent) <= pong_timeout(cx) && self.last_stall.is_none_or(|stall| sent >= stall) {
+            self.pings.note_answer(server, sent, cx.now);
+            self.close_case(cx, server);
+        }
+    }
+
+    /// Returns how much longer than on a fast network this node waits for a server's answer. That
+    /// is at most `ping_timeout`, so that a slow path cannot hide a death for long.
+    pub(crate) fn expected_round_trip(&self, cx: &Ctx, server: usize) -> Duration {
+        let measured = self.pings.measured(server).or(self.pings.overall());
+        measured.map_or(Duration::ZERO, RoundTrip::expected).min(cx.config.timing.ping_timeout)
     }
 
     /// Starts the probes of a full mesh: schedules the first turn with each other server, after a
@@ -130,7 +143,8 @@ impl Membership {
         cx.timers.set(NodeTimer::ProbeTurn(server), timers.next_ping_at);
         self.ping(cx, server, PingPurpose::Probe);
         if timers.needs_timeout {
-            cx.timers.set(NodeTimer::ProbeTimeout(server), cx.now + cx.config.timing.open_after());
+            let timeout = cx.config.timing.open_after() + self.expected_round_trip(cx, server);
+            cx.timers.set(NodeTimer::ProbeTimeout(server), cx.now + timeout);
         }
     }
 
@@ -159,11 +173,26 @@ impl Membership {
     /// Opens a case after an unanswered probe of the SWIM layer, unless the server was heard since.
     /// A probe from before a stall does not count: the server may have answered meanwhile.
     pub(crate) fn on_probe_failed(&mut self, cx: &mut Ctx, server: usize, sent: Time) {
-        if self.last_stall.is_none_or(|stall| sent >= stall)
-            && self.last_heard(server).is_none_or(|heard| heard < sent)
-        {
+        let is_heard =
+            self.last_heard(server).is_some_and(|heard| heard >= sent) || self.is_renewing(cx, server);
+        if !is_heard && self.last_stall.is_none_or(|stall| sent >= stall) {
             self.open_case(cx, server, CaseCause::ProbeFailed);
         }
+    }
+
+    pub(crate) fn run_swim_timers(&mut self, cx: &Ctx) {
+        let Self { swim, pings, .. } = self;
+        swim.handle_timeout_with(cx.now, |peer| {
+            // The last answer of this peer may be minutes old, and all paths may be slow by now.
+            let own = cx.config.server_index(peer.id).and_then(|server| pings.measured(server));
+            let longest = own.map(RoundTrip::expected).max(pings.overall().map(RoundTrip::lasting));
+            longest.unwrap_or_default().min(cx.config.timing.ping_timeout)
+        });
+    }
+
+    /// Returns whether a server's renewals arrive here, so that no case could end in a ballot.
+    pub(super) fn is_renewing(&self, cx: &Ctx, server: usize) -> bool {
+        cx.now + cx.config.timing.window() < self.records.get(server).no_ballot_before
     }
 }
 

@@ -11,6 +11,7 @@
 //! A move of an item may have to wait until this node knows which config another server runs.
 //! `probe_config` then asks that server, because its digest may not have been sent, or may be lost.
 
+use crate::base::coverage::reached;
 use crate::base::limits::CONFIG_SKEW_DELAY;
 use crate::base::time::Time;
 use crate::node::channel::ctx::Ctx;
@@ -25,6 +26,7 @@ impl Membership {
         if !cx.is_large_cluster() {
             return false;
         }
+        reached!("scale: a new config was announced to few");
 
         // A server that has this node's old config will make the change too. Its old digest would
         // look like a difference afterwards, so that digest is forgotten.

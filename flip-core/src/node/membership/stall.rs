@@ -22,7 +22,7 @@ const MIN_STALL_BACKOFF: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 pub(crate) struct StallBackoff {
     last_probe_at: Option<Time>,
-    pub(super) delay: Duration,
+    delay: Duration,
 }
 
 impl Membership {
@@ -203,33 +203,5 @@ mod tests {
         assert_eq!(backoff.next_probe_at(later), later, "after a calm time the first stall asks at once");
         backoff.record_probe_round(later);
         assert_eq!(backoff.next_probe_at(later), later + MIN_STALL_BACKOFF);
-    }
-
-    #[test]
-    fn a_voter_of_a_large_cluster_that_keeps_stalling_waits_longer_for_an_answer() {
-        let ids: String = ('a'..='t').collect();
-        let time_to_ballot = |stalls: usize| {
-            let mut cluster =
-                TestCluster::fixed_config(&ids, |config| config.systems[0].items[0].checks.clear());
-            cluster.run(MS(5000));
-            for _ in 0..stalls {
-                let base = &mut cluster.nodes[0].parts.base;
-                base.members.last_stall = Some(cluster.now);
-                base.members.stall_backoff.record_probe_round(cluster.now);
-            }
-            // Only this voter misses the subject, so no verdict ends its case.
-            cluster.cut_link(0, 1);
-            let (base, began) = (&mut cluster.nodes[0].parts.base, cluster.now);
-            base.cx.now = began;
-            base.members.open_case(&mut base.cx, 1, CaseCause::ProbeFailed);
-            let is_ballot =
-                |(node, event): &(usize, Event)| *node == 0 && matches!(event, Event::BallotCast { .. });
-            while !cluster.events.iter().any(is_ballot) && cluster.now < began + MS(10_000) {
-                cluster.run(MS(10));
-            }
-            cluster.now.since(began)
-        };
-        let (calm, starved) = (time_to_ballot(0), time_to_ballot(4));
-        assert!(calm + MS(700) <= starved && starved <= calm + MS(900), "{calm:?}, {starved:?}");
     }
 }

@@ -17,10 +17,4 @@ impl Membership {
     pub(crate) const fn ballots(&self) -> &BallotBox {
         &self.ballots
     }
-
-    /// Treats a server as running another config, whatever it advertises.
-    #[cfg(test)]
-    pub(crate) fn assume_other_config(&mut self, server: usize) {
-        self.skewed_servers.insert(server);
-    }
 }

@@ -103,6 +103,9 @@ impl Membership {
         // UDP may be blocked altogether.
         let is_busy = cx.timers.has(&NodeTimer::NeverSeen) || self.has_recent_stall(cx.now);
         let skips_round = cx.can_be_overloaded() && self.ever_had_quorum && is_busy;
+        if skips_round {
+            reached!("scale: the probes of paths were skipped");
+        }
         if all_healthy || skips_round || self.leaving.is_some() || self.is_removed() {
             return None;
         }

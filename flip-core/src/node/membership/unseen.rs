@@ -6,7 +6,6 @@
 //! may declare the server down in a verdict.
 
 use crate::base::event::CaseCause;
-use crate::base::limits;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
 use crate::node::membership::greetings::mass_join_delay;
@@ -19,7 +18,7 @@ const MAX_NEVER_SEEN_CASES: usize = 64;
 impl Membership {
     /// Gives servers that were never seen some time before cases about them are opened.
     pub(crate) fn wait_for_unseen(&mut self, cx: &mut Ctx) {
-        let extra = mass_join_delay(cx.config.servers.len());
+        let extra = mass_join_delay(cx, cx.config.servers.len());
         cx.timers.set(NodeTimer::NeverSeen, cx.now + cx.startup_grace() + extra);
     }
 
@@ -33,15 +32,10 @@ impl Membership {
         let mut unseen: Vec<_> =
             cx.others().filter(|server| self.needs_never_seen_case(cx, *server)).collect();
 
-        // In a cluster that is too big for all servers to vote, only the voters examine the missing
-        // servers, and the others receive the verdicts. The others examine missing servers only
-        // while they see no quorum.
-        let left_to_voters =
-            cx.config.servers.len() > limits::MAX_ALL_VOTING_SERVERS && !cx.is_voter() && self.has_quorum;
         // A case is silent once a whole window has passed without an answer. From then on, it no
         // longer counts against the limit.
         let probing = self.cases.values().filter(|case| !case.is_silent()).count();
-        let room = if left_to_voters { 0 } else { MAX_NEVER_SEEN_CASES.saturating_sub(probing) };
+        let room = MAX_NEVER_SEEN_CASES.saturating_sub(probing);
         // A server whose address is still unknown may have been skipped, and needs a case later.
         let needs_another_round = unseen.len() > room || !cx.knows_all_addresses();
         unseen.truncate(room);
@@ -63,8 +57,7 @@ impl Membership {
         if !self.has_quorum && cx.addr_of(server).ip().is_unspecified() {
             return false;
         }
-        // In a large cluster (more than `MAX_SMALL_CONFIG_SERVERS`, a lower limit than that of
-        // `left_to_voters`), a node without a vote examines only the voters.
+        // In a large cluster, a node without a vote examines only the voters.
         cx.is_voter() || !cx.is_large_cluster() || cx.config.voters.contains(&server)
     }
 }

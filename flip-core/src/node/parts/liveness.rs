@@ -120,6 +120,11 @@ impl NodeParts {
             return;
         }
 
+        if codec::is_swim_ack(data)
+            && let Some(sent) = members.swim.take_open_probe(source)
+        {
+            members.on_answer(cx, server, sent);
+        }
         members.swim.handle_data(data, cx.now);
         self.process_swim_outputs();
     }

@@ -190,17 +190,15 @@ impl NodeParts {
             None => is_newly_proven && !messages.iter().any(|message| matches!(message, Message::Ping(_))),
         };
 
-        // Under overload, many datagrams with a challenge are sent before the proof arrives. A ping
-        // for each of them would add to the load.
-        let is_needless = members.overload_factor(cx) > 1 && members.view.is_up(server);
-        if needs_ping && !is_needless {
+        if needs_ping {
             members.ping(cx, server, PingPurpose::Probe);
         }
 
         if is_newly_proven || challenge.is_some() {
             gossip.retry_state_request(cx, members, server);
-            // The server may have refused the facts that this node's scripts have published. The
-            // periodic comparison of state hashes would take long to repair that loss.
+            // The server may have refused the facts of this node and of its scripts. The periodic
+            // comparison of state hashes would take long to repair that loss.
+            gossip.send_facts(cx, server);
             gossip.send_script_facts(cx, server, cx.config.me);
         }
     }

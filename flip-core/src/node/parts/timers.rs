@@ -5,10 +5,11 @@
 //! (what this server holds), and `replica` (this node's copy of the catalog). `cx` has the time,
 //! the config and the channel to the other servers.
 
-use crate::base::limits;
+use crate::base::coverage::reached;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::discovery::Discovery;
 use crate::node::items::base::LowerLayers;
+use crate::node::membership::probing::pong_timeout;
 use crate::node::parts::NodeParts;
 
 impl NodeParts {
@@ -17,12 +18,11 @@ impl NodeParts {
         self.base.pace_swim_probes();
         let LowerLayers { cx, members, .. } = &mut self.base;
         members.renew_session(cx);
-        members.swim.handle_timeout(cx.now);
-        // Pings without a pong count as lost from here on.
-        members.pings.give_up(members.pong_timeout(cx), cx.now);
+        members.run_swim_timers(cx);
+        members.pings.give_up(pong_timeout(cx), cx.now);
 
         // The timers that are left stay due, so the driver reads its sockets and comes back.
-        let mut items_left = limits::MAX_ITEMS_PER_TURN;
+        let mut items_left = self.base.cx.scale.items_per_turn;
         while items_left > 0
             && let Some((timer, _)) = self.base.cx.timers.pop_due(self.base.cx.now)
         {
@@ -30,6 +30,7 @@ impl NodeParts {
             if matches!(timer, NodeTimer::Catalog | NodeTimer::Balance)
                 && leases.postpones_job(cx, self.items.table.queue.is_behind())
             {
+                reached!("large library cluster: a job waited for a renewal");
                 cx.timers.set(timer, cx.now + leases.tick_interval() / 8);
                 continue;
             }
@@ -97,6 +98,7 @@ impl NodeParts {
                 // others presume that this node has followed each change, so all of them must learn
                 // if it could not.
                 if cx.is_large_cluster() && replica.cannot_store_or_apply() {
+                    reached!("scale: a server told all that it could not follow");
                     gossip.send_digest_to_all(cx, members);
                 }
                 if let Some(server) = gossip.on_digest_timer(cx, members) {
@@ -106,7 +108,7 @@ impl NodeParts {
 
             NodeTimer::DeferredPlacement | NodeTimer::HoldDownEnd => items.compute_placement(base),
             // These only wake the node: `settle` does the work at the end of each input.
-            NodeTimer::PublishFacts | NodeTimer::Inquiry => {}
+            NodeTimer::PublishFacts | NodeTimer::Inquiry | NodeTimer::PartialCut => {}
             NodeTimer::Handover | NodeTimer::OwnAddress => items.table.schedule_all(),
             NodeTimer::FirstHome => items.table.schedule_unsettled(),
             NodeTimer::Inheritance => items.look_for_stranded_items(base),

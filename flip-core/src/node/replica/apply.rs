@@ -14,8 +14,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::base::coverage::reached;
 use crate::base::event::Event;
 use crate::base::limits;
+use crate::base::scale::pause_for;
 use crate::base::time::Time;
 use crate::catalog::{Catalog, CatalogEntry, CatalogKey, ComposedModel, HomeKey, LocalSettings};
 use crate::config::{Model, ResolvedHosts};
@@ -260,16 +262,15 @@ impl Replica {
 }
 
 /// Returns the minimum time between two debounced configs. Applying one costs time for each item,
-/// and a datagram to each server. So the interval is the sum of a delay per item, unless the config
-/// is small, and a delay per server, if changes of servers are debounced. The second part is longer
-/// while the members are overloaded.
+/// and a datagram to each server. So the interval is the sum of a delay per item, and a delay per
+/// server if changes of servers are debounced. The second part is longer while the members are
+/// overloaded.
 pub(super) fn min_apply_interval(base: &LowerLayers) -> Duration {
-    let items = base.cx.config.item_count();
-    let counted_items = if items > limits::MAX_SMALL_CONFIG_ITEMS { items as u32 } else { 0 };
-    let for_items = limits::PER_ITEM_ADOPTION_DELAY * counted_items;
+    let for_items = pause_for(base.cx.config.item_count(), limits::PER_ITEM_ADOPTION_DELAY);
     if !debounces_server_changes(base) {
         return for_items;
     }
+    reached!("scale: changes of servers were debounced");
 
     let counted_servers = base.cx.config.servers.len() as u32 * base.members.overload_factor(&base.cx);
     let for_servers = limits::PER_SERVER_ADOPTION_DELAY * counted_servers;

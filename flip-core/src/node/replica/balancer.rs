@@ -172,6 +172,5 @@ fn look_again_soon(base: &mut LowerLayers) {
 
 fn collect_delay(base: &LowerLayers) -> Duration {
     let servers = base.cx.config.servers.len() as u32;
-    let delay = COLLECT_DELAY + PER_SERVER_COLLECT_DELAY * servers;
-    (delay * base.members.overload_factor(&base.cx)).min(MAX_COLLECT_DELAY)
+    (COLLECT_DELAY + PER_SERVER_COLLECT_DELAY * servers).min(MAX_COLLECT_DELAY)
 }

@@ -19,7 +19,6 @@ use std::sync::Arc;
 
 use self::check::BatchDraft;
 use crate::base::id::{ServerHash, ShortId};
-use crate::base::limits;
 use crate::catalog::{
     Catalog, CatalogEntry, CatalogKey, CatalogTransaction, ComposedModel, FileLayer, HomeKey, LamportStamp,
     LocalSettings,
@@ -150,11 +149,11 @@ impl Replica {
     /// Takes those received entries out of the queue that can go straight into the batch. Merging
     /// an entry, rolling it back and merging it again after the write would treble its cost.
     ///
-    /// The shortcut is only for a long batch in which this node edits nothing, and only for new
+    /// The shortcut is only for a batch in which this node edits nothing, and only for new
     /// items and for homes. Those that would change nothing in the catalog are dropped.
     fn take_conflict_free_entries(&self, queued: &mut QueuedChanges) -> Vec<CatalogEntry> {
         let has_edits = !queued.requests.is_empty() || !queued.homes.is_empty() || queued.file.is_some();
-        if has_edits || queued.entries.len() <= limits::MAX_SMALL_CONFIG_ITEMS {
+        if has_edits {
             return Vec::new();
         }
 

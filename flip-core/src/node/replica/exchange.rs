@@ -30,10 +30,6 @@ use crate::node::items::base::LowerLayers;
 use crate::node::replica::{Replica, ReplicaManager};
 use crate::wire::message::Message;
 
-/// Up to this product of entries and servers, the author of a batch of edits pushes it to all
-/// servers. Above it, the batch spreads by *rumor*, from member to member (`spread_rumor`).
-const MAX_PUSHED_ENTRIES: usize = 20_000;
-
 /// How many random members a server tells of a batch that spreads by rumor.
 const RUMOR_FANOUT: usize = 3;
 
@@ -295,5 +291,5 @@ fn lost_voters(base: &LowerLayers) -> Vec<ServerHash> {
 /// Returns whether a batch of so many entries is passed on from member to member. Its author would
 /// be busy for longer than its lease if it sent the batch to all.
 pub(super) fn is_spread_by_rumor(cx: &Ctx, entries: usize) -> bool {
-    cx.is_large_cluster() && entries * cx.config.servers.len() > MAX_PUSHED_ENTRIES
+    cx.is_large_cluster() && entries * cx.config.servers.len() > cx.scale.pushed_entries()
 }

@@ -15,6 +15,7 @@ mod receive;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::base::coverage::reached;
 use crate::base::id::ServerHash;
 use crate::base::time::Time;
 use crate::base::{limits, quorum};
@@ -184,6 +185,7 @@ impl ReplicaManager {
         // grant leases.
         let is_repeated = base.cx.is_large_cluster() && push.attempts > MAX_BROADCAST_ATTEMPTS;
         if is_repeated || is_spread_by_rumor(&base.cx, push.entries.len()) {
+            reached!("large library cluster: entries went only to the voters");
             // The others fetch what they lack, once a digest shows them that their catalog differs.
             missing.retain(|server| base.cx.config.voters.contains(server) || base.cx.grants_leases(*server));
         }
@@ -374,10 +376,7 @@ impl ReplicaManager {
 fn push_backoff(base: &LowerLayers, push: &EntryPush) -> Duration {
     let attempts = push.attempts.min(MAX_PUSH_ATTEMPTS);
     let factor = if base.cx.can_be_overloaded() { 2 << attempts.min(3) } else { attempts };
-
-    let entries = push.entries.len();
-    let long_entries = if entries > limits::MAX_SMALL_CONFIG_ITEMS { entries as u32 } else { 0 };
-    PUSH_BACKOFF * factor + PER_ENTRY_PUSH_BACKOFF * long_entries * base.members.overload_factor(&base.cx)
+    PUSH_BACKOFF * factor + PER_ENTRY_PUSH_BACKOFF * push.entries.len() as u32
 }
 
 /// Returns a warning if the config lets the `acks` voters that have stored a push act without a

@@ -15,15 +15,13 @@
 
 use super::apply::{debounces_server_changes, min_apply_interval};
 use super::{QueuedChanges, Replica, ReplicaManager, WriteBatch, WrittenBatch, exchange};
+use crate::base::coverage::reached;
 use crate::base::event::Event;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::catalog::{CatalogEntry, LocalSettings};
 use crate::interface::CommandFailure;
 use crate::node::items::base::LowerLayers;
-
-/// More entries than this keep each member busy for some milliseconds.
-const MAX_LIGHT_BATCH_LEN: usize = 1024;
 
 impl ReplicaManager {
     /// Begins to write the changes that wait, unless a write is under way.
@@ -106,7 +104,8 @@ impl ReplicaManager {
             replica.catalog.set_file(file);
         }
 
-        if batch.entries.len() > MAX_LIGHT_BATCH_LEN {
+        if batch.entries.len() > base.cx.scale.light_batch_len() {
+            reached!("large library cluster: a long batch announced load");
             base.members.expect_load(base.cx.now);
         }
         // In a large cluster, pushing a large batch to all members would take too long. Instead a
@@ -195,6 +194,7 @@ impl Replica {
         if !debounces_server_changes(base) || !has_only_joins || self.store.is_writing() {
             return None;
         }
+        reached!("large library cluster: joins were batched");
 
         let pause = limits::PER_SERVER_ADOPTION_DELAY * base.cx.config.servers.len() as u32;
         Some(self.applier.last_applied()? + 2 * pause)

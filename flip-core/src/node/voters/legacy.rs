@@ -6,6 +6,7 @@
 //! so this node then reads them from the config too. That state is called `Legacy`.
 
 use super::{POLL_INTERVAL, VoterAgreement};
+use crate::base::coverage::reached;
 use crate::base::voter_set::ClusterFounding;
 use crate::config::Model;
 use crate::node::channel::ctx::NodeTimer;
@@ -19,6 +20,7 @@ impl VoterAgreement {
         // A large cluster limits how often this runs: each member that comes up wakes the
         // agreement, and the check below visits all members.
         if base.cx.is_large_cluster() && base.cx.now < self.next_version_check {
+            reached!("scale: the search for older releases was put off");
             return base.cx.timers.set_earlier(NodeTimer::Voters, self.next_version_check);
         }
         self.next_version_check = base.cx.now + POLL_INTERVAL;

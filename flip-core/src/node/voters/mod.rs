@@ -347,3 +347,32 @@ impl VoterAgreement {
         }
     }
 }
+
+#[cfg(any(test, feature = "sweeps"))]
+impl VoterAgreement {
+    /// Asserts what the fields promise.
+    pub(crate) fn validate(&self) {
+        let accepted = self.state.acceptor.accepted.as_ref();
+        assert!(
+            accepted.is_none_or(|it| it.number <= self.state.acceptor.promised),
+            "to accept is to promise"
+        );
+
+        for set in self.set().into_iter().chain(accepted.map(|it| &it.set)) {
+            for voters in std::iter::once(&set.voters).chain(&set.former) {
+                let names = crate::base::voter_set::names(voters);
+                assert!(!voters.is_empty() && names.len() == voters.len(), "each server votes once: {set:?}");
+            }
+        }
+
+        if let (Some(set), Some(next)) = (self.set(), accepted) {
+            assert!(next.set.number > set.number, "an accepted set is the next one: {set:?}, {next:?}");
+        }
+        if let Some(set) = self.set().filter(|_| self.has_unused_disk) {
+            assert!(
+                set.all_voters().all(|voter| voter.disk != Some(self.state.disk)),
+                "a set names this disk"
+            );
+        }
+    }
+}

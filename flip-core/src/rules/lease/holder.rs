@@ -85,7 +85,7 @@ struct HeldGrant {
     counter: u32,
     /// When the claim was sent that this grant answers.
     sent: Time,
-    /// When it arrived. Renewals that were sent before do not include it.
+    /// When the first grant of the claim arrived. Renewals that were sent before do not include it.
     received: Time,
     /// The length that was asked for. The lease of the config may have changed since.
     lease: Duration,
@@ -466,6 +466,32 @@ impl VoterGrants {
         if let Some(HeldGrant { counter, .. }) = self.items.remove(&at) {
             self.digest = self.digest.wrapping_sub(ClaimEpoch { session, counter }.digest(id));
             debug_assert!(!self.items.is_empty() || self.digest == 0, "the digest of no grants must be zero");
+        }
+    }
+}
+
+#[cfg(any(test, feature = "sweeps"))]
+impl LeaseHolder {
+    /// Asserts what the fields promise. `id_at` returns the id of the item at a position.
+    pub(crate) fn validate(&self, id_at: impl Fn(usize) -> ItemId) {
+        assert_eq!(self.count, self.claims.len());
+        assert!(self.shortest_lease <= self.lease);
+        assert!(self.claims.values().all(|counter| *counter <= self.counter), "no claim is from the future");
+        assert!(
+            self.kept_deadlines.keys().all(|at| self.claims.contains_key(at)),
+            "only a claim has a deadline"
+        );
+
+        let has_majority = 2 * self.quorum > self.voters.len();
+        assert!(self.voters.is_sorted() && (has_majority || self.claims.is_empty()), "two quorums must meet");
+
+        for (voter, granted) in &self.grants {
+            let mut digest = 0u64;
+            for (at, grant) in &granted.items {
+                assert_eq!(self.claims.get(at), Some(&grant.counter), "a grant is for the present claim");
+                digest = digest.wrapping_add(self.epoch(*at).expect("it is claimed").digest(id_at(*at)));
+            }
+            assert_eq!(granted.digest, digest, "a renewal at voter {voter} would be for other grants");
         }
     }
 }

@@ -67,6 +67,12 @@ pub const MIN_UNFENCED_LEASE_TTL: Duration = Duration::from_secs(3);
 /// [`MIN_UNFENCED_LEASE_TTL`].
 pub const UNFENCED_LEASE_TTL: Duration = crate::config::DEFAULT_LEASE_TTL;
 
+/// Returns whether a holder can renew a lease in time over a path with this round trip. A third of
+/// a lease may pass before its renewal, and the last third is for the `down` hook.
+pub(crate) fn fits_round_trip(lease: Duration, round_trip: Duration) -> bool {
+    round_trip * 3 < lease
+}
+
 /// Number of one claim on one item: the random session of a process and a counter. Never used
 /// twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -400,6 +400,24 @@ impl LeaseVoter {
     }
 }
 
+#[cfg(any(test, feature = "sweeps"))]
+impl LeaseVoter {
+    /// Asserts what the fields promise. `id_at` returns the id of the item at a position.
+    pub(crate) fn validate(&self, id_at: impl Fn(usize) -> ItemId) {
+        let mut digests: BTreeMap<usize, u64> = self.by_holder.keys().map(|holder| (*holder, 0)).collect();
+        for at in 0..self.promises.len() {
+            let Some(promise) = &self.promises[at] else { continue };
+            let digest = digests.get_mut(&promise.to).expect("each promise is among those of its holder");
+            *digest = digest.wrapping_add(promise.epoch.digest(id_at(at)));
+        }
+
+        for (holder, promises) in &self.by_holder {
+            assert_eq!(promises.digest, digests[holder], "a renewal of {holder} would extend other promises");
+            assert!(promises.recent.iter().is_sorted_by_key(|(_, at)| at));
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -23,6 +23,8 @@ pub(super) struct FocaRuntime {
     last_serial: u64,
     /// The least time between two probes, if that is more than foca asks for.
     pub(super) min_probe_period: Duration,
+    /// The member that was probed last and has not answered, and when.
+    pub(super) open_probe: Option<(Peer, Time)>,
     parked_gossip: Option<ParkedGossip>,
     pub(super) outputs: Vec<SwimOutput>,
 }
@@ -64,6 +66,10 @@ impl Runtime<Peer> for &mut FocaRuntime {
         if matches!(event, Timer::ChangeSuspectToDown { .. }) {
             return;
         }
+        if let Timer::SendIndirectProbe { probed_id, .. } = event {
+            self.open_probe = Some((probed_id, self.now));
+        }
+
         if matches!(event, Timer::PeriodicGossip(_)) {
             self.parked_gossip = Some(ParkedGossip { event, due: self.now + after, period: after });
         } else if matches!(event, Timer::ProbeRandomMember(_)) {
@@ -95,6 +101,22 @@ impl FocaRuntime {
         if let Some(ParkedGossip { event, due, period }) = self.parked_gossip.take() {
             let missed_periods = self.now.since(due).div_duration_f64(period).ceil();
             self.schedule(event, (due + period.mul_f64(missed_periods)).max(self.now));
+        }
+    }
+
+    /// Gives the open probe more time. foca's own waits cannot be changed while it runs.
+    pub(super) fn extend_probe(&mut self, round_trip: Duration) {
+        let is_of_probe = |_: &_, timer: &mut PendingTimer| {
+            matches!(timer.event, Timer::SendIndirectProbe { .. } | Timer::ProbeRandomMember(_))
+        };
+        let timers: Vec<_> = self.timers.extract_if(.., is_of_probe).collect();
+
+        // The probes by way of others come first, and need two round trips before the next probe.
+        let mut earliest = None;
+        for ((due, serial), timer) in timers {
+            let due = earliest.map_or(due + round_trip, |earliest: Time| earliest.max(due));
+            earliest = Some(due + 2 * round_trip);
+            self.timers.insert((due, serial), timer);
         }
     }
 

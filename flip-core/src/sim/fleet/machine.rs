@@ -62,6 +62,7 @@ pub struct Machine {
     pub(super) last_set: Option<(SetId, bool)>,
     /// When its timer is due, by the clock of the world.
     pub(super) wake_at: Option<Time>,
+    pub sent_datagrams: u64,
     pub held: BTreeSet<String>,
     pub(in crate::sim) services: Services,
     /// The last error that its node has logged about the cluster.
@@ -93,6 +94,7 @@ impl Machine {
             config: None,
             last_set: None,
             wake_at: None,
+            sent_datagrams: 0,
             held: BTreeSet::new(),
             services: Services::default(),
             last_alert: None,

@@ -39,6 +39,7 @@ use self::dns::Dns;
 pub(super) use self::dns::SERVICE_NAME;
 pub(super) use self::machine::Machine;
 pub(super) use self::mode::Mode;
+pub use self::network::Congestion;
 use self::network::{Connection, NetworkFaults};
 use self::referee::Referee;
 pub(super) use self::referee::{Foul, FoulKind};
@@ -71,6 +72,7 @@ pub struct Fleet {
     pub now: Time,
     pub machines: Vec<Machine>,
     pub network: NetworkFaults,
+    pub congestion: Option<Congestion>,
     pub(super) dns: Dns,
     /// One line for each notable event, if a timeline was asked for.
     pub timeline: Option<Vec<String>>,
@@ -213,6 +215,7 @@ impl Fleet {
             now: BEGINNING,
             machines: Vec::new(),
             network: NetworkFaults::default(),
+            congestion: None,
             dns: Dns::default(),
             timeline: with_timeline.then(Vec::new),
             referee: Referee::default(),

@@ -8,9 +8,11 @@ use rand::RngExt;
 
 use super::{Fleet, FleetEvent, Observation, RunEvent};
 use crate::base::limits::STREAM_TIMEOUT;
+use crate::base::time::Time;
 use crate::interface::NodeInput;
 use crate::io::StreamFault;
 use crate::lifecycle::{ExchangeError, LifecycleInput};
+use crate::sim::network::ramp_up;
 use crate::wire::join::JOIN_MAGIC;
 
 /// Pongs and answers to renewals fit into so many bytes, but a voter set does not.
@@ -27,13 +29,24 @@ pub struct NetworkFaults {
     pub cuts: BTreeSet<(usize, usize)>,
     /// True if the cuts are a firewall that answers with ICMP "port unreachable".
     pub(in crate::sim) rejects: bool,
-    pub(in crate::sim) loss_percent: u32,
+    pub loss_percent: u32,
     /// A machine that gets no datagram with a voter set, and no stream.
     pub(in crate::sim) deaf_to_long: Option<usize>,
     /// A machine whose datagrams with a voter set are lost.
     pub(in crate::sim) sends_only_short: Option<usize>,
     /// True if the next machine that chooses a set is cut off before it can tell anybody.
     pub(in crate::sim) isolates_chooser: bool,
+}
+
+/// A delay of all that one machine sends, or of all links. It outlasts the [`NetworkFaults`].
+#[derive(Clone, Copy, Debug)]
+pub struct Congestion {
+    pub sender: Option<usize>,
+    /// What it adds to a round trip.
+    pub round_trip: Duration,
+    pub since: Time,
+    /// How long it takes to grow from nothing.
+    pub ramp: Duration,
 }
 
 /// A TCP connection that waits for its reply.
@@ -85,6 +98,18 @@ impl Fleet {
         Duration::from_micros(self.rng.random_range(200..if is_late { 3_000_000 } else { 2000 }))
     }
 
+    /// Returns how long a packet of a machine takes.
+    fn latency_from(&mut self, from: usize) -> Duration {
+        let queued = match self.congestion {
+            Some(Congestion { sender, round_trip, since, ramp }) if sender.is_none_or(|it| it == from) => {
+                let delay = if sender.is_some() { round_trip } else { round_trip / 2 };
+                ramp_up(delay, ramp, self.now.since(since))
+            }
+            _ => Duration::ZERO,
+        };
+        self.latency() + queued
+    }
+
     /// Returns the machine that is switched on at an address.
     fn machine_at(&self, addr: SocketAddr) -> Option<usize> {
         let is_there = |at: &usize| self.machines[*at].is_powered && self.machines[*at].addr == addr;
@@ -105,7 +130,8 @@ impl Fleet {
             return;
         }
 
-        let delay = self.latency();
+        self.machines[from].sent_datagrams += 1;
+        let delay = self.latency_from(from);
         if !self.machines[to].has_process() && !self.network.cuts.contains(&(to, from)) {
             self.schedule_in_run(from, 2 * delay, RunEvent::PortClosed(self.machines[to].addr));
         }
@@ -140,7 +166,7 @@ impl Fleet {
             return self.finish(connection, STREAM_TIMEOUT, Err(error));
         }
 
-        let delay = self.latency();
+        let delay = self.latency_from(from);
         self.schedule(to, delay, FleetEvent::Request { connection, data });
     }
 
@@ -171,7 +197,8 @@ impl Fleet {
     /// Ends the connection whose request is being handled, unless it has its reply.
     pub(super) fn reply(&mut self, result: Result<Vec<u8>, ExchangeError>) {
         if let Some(connection) = self.open_connection.take() {
-            let delay = self.latency();
+            let server = self.by_addr[&connection.to];
+            let delay = self.latency_from(server);
             self.finish(connection, delay, result);
         }
     }

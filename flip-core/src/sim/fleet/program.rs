@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::files::{ITEMS, LEADER, SYSTEM};
+use super::files::{LEADER, SYSTEM};
 use super::handlers::HandlerBehavior;
 use super::{Exit, Fleet, Machine, RunEvent};
 use crate::base::time::Time;
@@ -60,7 +60,12 @@ struct ProgramSystem {
 
 impl Program {
     /// Returns a program whose singleton has this `version`. Each one replaces the one before.
-    pub(in crate::sim) fn new(role: Role, version: usize, recover_after: Option<Duration>) -> Self {
+    pub(in crate::sim) fn new(
+        role: Role,
+        version: usize,
+        shards: &[String],
+        recover_after: Option<Duration>,
+    ) -> Self {
         let singleton =
             |version: usize| if version == 0 { LEADER.to_owned() } else { format!("{LEADER}{version}") };
         let mut systems = vec![
@@ -73,7 +78,7 @@ impl Program {
             ProgramSystem {
                 name: SYSTEM.into(),
                 kind: DeclarationKind::Spread,
-                items: ITEMS.map(String::from).into(),
+                items: shards.to_vec(),
                 replaces: None,
             },
         ];

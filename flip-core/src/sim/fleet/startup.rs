@@ -16,7 +16,7 @@ use crate::interface::NodeInput;
 use crate::lifecycle::{Lifecycle, LifecycleInput, LifecycleOutput, NodeRun, Server, ServerFile, WaitReason};
 use crate::node::setup::NodeSetup;
 use crate::node::{Node, Start};
-use crate::sim::SimProtocol;
+use crate::sim::{SimProtocol, scale};
 use crate::wire::stored::StoredVoterState;
 
 /// The key of all machines.
@@ -215,7 +215,7 @@ impl Fleet {
         machine.wake_at = None;
         machine.node_since = self.now;
         machine.config = Some(Arc::clone(&setup.config));
-        machine.node = Some(Node::restore(setup, machine.clock.local(self.now)));
+        machine.node = Some(Node::restore_at_scale(setup, scale::current(), machine.clock.local(self.now)));
         self.note(Some(at), || "its node starts".into());
 
         self.store_start(at, generation);

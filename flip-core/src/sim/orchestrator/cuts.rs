@@ -62,6 +62,14 @@ impl Orchestrator {
         }
     }
 
+    /// Cuts a replica off from some of the others.
+    pub(super) fn cut_links(&mut self, at: usize, others: &[usize], span: Duration) {
+        self.begin_cut(&[at]);
+        self.fleet.network.cuts.retain(|(from, to)| others.contains(if *from == at { to } else { from }));
+        self.run_for(span);
+        self.end_cut();
+    }
+
     /// Starts a copy of a replica, which only half of the others can reach.
     pub(super) fn copy_behind_cut(&mut self, original: usize, span: Duration) {
         let mut side = self.replicas_outside(&[original]);

@@ -109,6 +109,12 @@ pub enum Disruption {
     UpdateBehindCut,
     /// A release whose handlers all fail is rolled out, and rolled back.
     BadRelease,
+    /// The packets of one replica or of all are late from now on, but none is lost.
+    SlowLinks,
+    /// A replica is cut off from some of the others for minutes.
+    PartialCut,
+    /// A replica's host is dead for longer than any timeout of flip.
+    DeadHost,
 }
 
 impl Disruption {
@@ -126,8 +132,11 @@ impl Disruption {
             Self::ManyReplicas,
             Self::UpdateBehindCut,
             Self::BadRelease,
+            Self::SlowLinks,
+            Self::PartialCut,
+            Self::DeadHost,
         ];
-        let mut kinds = [Self::AddItem; 35];
+        let mut kinds = [Self::AddItem; 38];
         let (first, rest) = kinds.split_at_mut(Self::ALL.len());
         first.copy_from_slice(&Self::ALL);
         rest.copy_from_slice(&later);
@@ -161,6 +170,10 @@ impl Disruption {
         Self::ReusedAddresses,
         Self::NoRest,
     ];
+
+    /// The kinds that are drawn from a random source of their own, with how rare each is. So a seed
+    /// that once failed keeps its other steps.
+    const ADDED: [(Self, u32); 3] = [(Self::SlowLinks, 4), (Self::PartialCut, 5), (Self::DeadHost, 20)];
 
     /// Returns whether it lasts to the end of a case, so that it happens once and before the
     /// others.
@@ -315,6 +328,17 @@ pub enum Step {
     BadRelease {
         surge: bool,
     },
+    /// With no `sender`, all links are slow.
+    SlowDown {
+        sender: Option<usize>,
+        round_trip_ms: u64,
+        ramp_ms: u64,
+    },
+    CutLinks {
+        at: usize,
+        to: Group,
+        ms: u64,
+    },
 }
 
 impl OrchestratorCase {
@@ -334,7 +358,8 @@ impl OrchestratorCase {
 
         // With all kinds at once, the faults that are easy to reach would hide the others.
         let is_possible = |kind: &Disruption| kind.applies_to(workload) && !left_out.contains(kind);
-        let possible: Vec<_> = Disruption::KINDS.iter().copied().filter(is_possible).collect();
+        let swarm = &Disruption::KINDS[..Disruption::KINDS.len() - Disruption::ADDED.len()];
+        let possible: Vec<_> = swarm.iter().copied().filter(is_possible).collect();
         let count = rng.random_range(1..=5);
         let kinds = possible.sample(&mut rng, count).copied();
         let (mut conditions, events): (Vec<_>, Vec<_>) = kinds.partition(|kind| kind.is_lasting());
@@ -368,9 +393,23 @@ impl OrchestratorCase {
             steps.push((step, pause(&mut rng)));
         }
 
+        let mut rng = StdRng::seed_from_u64(seed ^ 0x1A57);
+        for (kind, rarity) in Disruption::ADDED {
+            let is_drawn = rng.random_ratio(1, rarity) && is_possible(&kind);
+            let position = rng.random_range(0..=steps.len());
+            if let Some(step) = draw_step(kind, &mut rng).filter(|_| is_drawn) {
+                steps.splice(position..position, [(Step::Rest, 0), (step, 0)]);
+            }
+        }
+
         let has_colliding_ids = seed / 8 % 6 == 2;
         let replicas = if grows { 1 } else { replicas };
-        Self { plan: OrchestratorPlan { seed, workload, replicas, has_colliding_ids, lists_voters }, steps }
+        // From 65 on, a system gets its first homes in one round.
+        let shards = if workload != Workload::Daemons && rng.random_ratio(1, 12) { 65 } else { 4 };
+        Self {
+            plan: OrchestratorPlan { seed, workload, replicas, shards, has_colliding_ids, lists_voters },
+            steps,
+        }
     }
 }
 
@@ -430,6 +469,18 @@ fn draw_step(kind: Disruption, rng: &mut StdRng) -> Option<Step> {
             Step::Cut { group: pick(rng, &[one, several]), ms: away_ms, behind: BehindCut::Update }
         }
         Disruption::BadRelease => Step::BadRelease { surge: rng.random() },
+        Disruption::SlowLinks => Step::SlowDown {
+            sender: pick(rng, &[None, Some(any)]),
+            round_trip_ms: rng.random_range(100..400),
+            ramp_ms: pick(rng, &[0, away_ms]),
+        },
+        Disruption::PartialCut => Step::CutLinks { at: any, to: some, ms: rng.random_range(40_000..120_000) },
+        Disruption::DeadHost => Step::Absence {
+            group: one,
+            stop: Stop::Kill,
+            away_ms: rng.random_range(600_000..700_000),
+            spread_ms: 0,
+        },
         // Such a case takes as long as ten others.
         Disruption::ManyReplicas if rng.random_ratio(1, 4) => Step::GrowLarge,
         Disruption::ManyReplicas | Disruption::NoRest => return None,

@@ -15,7 +15,7 @@ use crate::base::time::Time;
 use crate::interface::StopReason;
 use crate::io::HookAction;
 use crate::node::Node;
-use crate::sim::fleet::files::{ITEMS, LEADER};
+use crate::sim::fleet::files::LEADER;
 use crate::sim::fleet::{Exit, Machine, ObservedHook, Program, Role, describe};
 
 /// How long after a heal two clusters may take to become one.
@@ -182,7 +182,9 @@ impl Orchestrator {
                 timeout = timeout.max(second + MAX_HOLD_DOWN_PERIOD.as_secs() as u32);
             }
             if second >= timeout {
-                self.note_why_unserved();
+                if let Some(item) = self.unserved_item().map(str::to_owned) {
+                    self.note_why_unserved(&item);
+                }
                 unkept.into_iter().for_each(|(promise, what)| self.fleet.fail(promise, what));
                 break;
             }
@@ -235,9 +237,9 @@ impl Orchestrator {
         self.replicas.iter().map(|at| &self.fleet.machines[*at]).filter(|machine| !machine.is_disk_full())
     }
 
-    fn items(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn items(&self) -> impl Iterator<Item = &str> {
         let leader = (self.workload != Workload::Daemons).then_some(LEADER);
-        leader.into_iter().chain(ITEMS).chain(self.added_items())
+        leader.into_iter().chain(self.shards.iter().map(String::as_str)).chain(self.added_items())
     }
 
     fn second_cluster(&self) -> Option<String> {
@@ -273,12 +275,11 @@ impl Orchestrator {
     }
 
     /// Adds to the timeline what `flip why` says on each replica about an item that none holds.
-    fn note_why_unserved(&mut self) {
-        let Some(item) = self.unserved_item().map(str::to_owned) else { return };
+    pub(super) fn note_why_unserved(&mut self, item: &str) {
         for at in self.replicas.clone() {
             let machine = &self.fleet.machines[at];
             let why =
-                machine.node.as_ref().map(|node| node.explain(&item, machine.clock.local(self.fleet.now)));
+                machine.node.as_ref().map(|node| node.explain(item, machine.clock.local(self.fleet.now)));
             self.fleet.note(Some(at), || format!("{why:?}"));
         }
     }

@@ -15,6 +15,7 @@ mod excuses;
 mod judge;
 mod operator;
 mod replicas;
+mod service;
 mod steps;
 
 use std::collections::BTreeSet;
@@ -25,8 +26,11 @@ pub use self::draw::{BehindCut, Disruption, Group, Step, Stop, Workload};
 use self::edits::EditJudge;
 use self::excuses::Foundings;
 use self::judge::PromiseJudge;
+use self::service::ServiceJudge;
 use super::Violation;
+use super::fleet::files::ITEMS;
 use super::fleet::{Disk, Fleet, Foul, HandlerBehavior, Mode, Observation};
+use crate::base::event::Event;
 
 /// The warm-up of the handlers that have one. It is longer than a lease.
 const WARM_UP: Duration = Duration::from_secs(3);
@@ -46,6 +50,8 @@ pub struct OrchestratorPlan {
     pub seed: u64,
     pub workload: Workload,
     pub replicas: usize,
+    /// The number of items in the spread system of the library; at least four.
+    pub shards: usize,
     /// True if the replicas share short ids, as some 15 of 1,000 members do.
     pub has_colliding_ids: bool,
     /// True if the file of the daemons names the first three as `voters`.
@@ -110,6 +116,8 @@ pub struct Orchestrator {
     first_replicas: usize,
     has_colliding_ids: bool,
     lists_voters: bool,
+    /// The items with which the spread system begins.
+    shards: Vec<String>,
     conditions: Conditions,
     /// The version of the programs that start now.
     version: usize,
@@ -136,6 +144,7 @@ pub struct Orchestrator {
     /// A machine and a copy of its disk, for each machine at each rest.
     snapshots: Vec<(usize, Disk)>,
     judge: PromiseJudge,
+    service: ServiceJudge,
     edits: EditJudge,
     foundings: Foundings,
     /// True once a rest has found a broken promise, which ends the case.
@@ -158,6 +167,11 @@ impl Orchestrator {
             first_replicas: plan.replicas,
             has_colliding_ids: plan.has_colliding_ids,
             lists_voters: plan.lists_voters,
+            shards: ITEMS
+                .map(String::from)
+                .into_iter()
+                .chain((ITEMS.len()..plan.shards).map(|it| it.to_string()))
+                .collect(),
             conditions: Conditions::default(),
             version: 0,
             behavior: HandlerBehavior { warm_up: (plan.seed / 8 % 5 == 4).then_some(WARM_UP), fails: false },
@@ -172,6 +186,7 @@ impl Orchestrator {
             free_addresses: None,
             snapshots: Vec::new(),
             judge: PromiseJudge::default(),
+            service: ServiceJudge::default(),
             edits: EditJudge::default(),
             foundings: Foundings::default(),
             has_failed: false,
@@ -182,6 +197,7 @@ impl Orchestrator {
         let end = self.fleet.now + span;
         while self.step(end) {
             self.check_merge();
+            self.check_service();
         }
     }
 
@@ -208,6 +224,9 @@ impl Mode for Orchestrator {
             Observation::Exited(exit) => self.on_exit(at, &exit),
             Observation::Alert(alert) => self.check_alert(at, &alert),
             Observation::VoterSet(set) => self.check_founding(at, &set.founding),
+            Observation::Event(Event::MemberDown { server, generation, .. }) => {
+                self.check_verdict(at, server, generation)
+            }
             // Users see none of the others.
             _ => {}
         }

@@ -113,7 +113,8 @@ impl Orchestrator {
 
     pub(super) fn install_program(&mut self, at: usize, role: Role) {
         let has_recover_after = self.workload == Workload::Deployment { has_recover_after: true };
-        let mut program = Program::new(role, self.version, has_recover_after.then_some(RECOVER_AFTER));
+        let mut program =
+            Program::new(role, self.version, &self.shards, has_recover_after.then_some(RECOVER_AFTER));
         program.behavior = self.behavior;
         self.fleet.machines[at].program = Some(program);
         self.fleet.machines[at].file = self.library_file(at);

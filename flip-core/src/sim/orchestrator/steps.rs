@@ -8,12 +8,12 @@ use rand::seq::SliceRandom;
 use super::Orchestrator;
 use super::draw::{Group, Step, Stop, Workload};
 use super::judge::role;
-use crate::base::limits::MAX_SMALL_CONFIG_SERVERS;
 use crate::base::quorum::majority;
+use crate::base::scale::Scale;
 use crate::base::voter_set::Voter;
 use crate::interface::NodeInput;
 use crate::io::Command;
-use crate::sim::fleet::{Disk, Role};
+use crate::sim::fleet::{Congestion, Disk, Role};
 
 /// No replica is added to so many, unless the cluster is to be large.
 pub(super) const MAX_REPLICAS: usize = 10;
@@ -75,9 +75,17 @@ impl Orchestrator {
                 self.update(self.replicas.clone(), Stop::Leave, surge, ms(pause_ms));
             }
             Step::BadRelease { surge } => self.roll_out_bad_release(surge),
+            Step::SlowDown { sender, round_trip_ms, ramp_ms } => {
+                let sender = sender.map(|number| self.select(Group::One(number))[0]);
+                let (round_trip, ramp) = (ms(round_trip_ms), ms(ramp_ms));
+                self.fleet.congestion = Some(Congestion { sender, round_trip, since: self.fleet.now, ramp });
+            }
+            Step::CutLinks { at, to, ms: span } => {
+                self.cut_links(self.select(Group::One(at))[0], &self.select(to), ms(span));
+            }
             Step::GrowLarge => {
                 self.add_replicas(
-                    (MAX_SMALL_CONFIG_SERVERS + 2).saturating_sub(self.replicas.len()),
+                    (Scale::default().small_cluster + 2).saturating_sub(self.replicas.len()),
                     Role::Worker,
                 );
             }

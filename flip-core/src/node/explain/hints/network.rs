@@ -27,6 +27,7 @@ impl Observer<'_> {
         hints.extend(self.no_quorum_hint());
         hints.extend(members.transport_hints(cx).map(OperatorHint::new));
         hints.extend(members.loss_hints(cx));
+        hints.extend(self.round_trip_hints(now));
         hints.extend(members.partial_partition_hints(cx, now));
         hints.extend(members.dead_path_hints(cx).into_iter().map(OperatorHint::new));
         if hints.is_empty() || !members.has_recent_stall(now) {

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use crate::base::id::ItemRef;
 use crate::base::limits;
+use crate::base::scale::pause_for;
 use crate::base::time::Time;
 use crate::config::RetentionNeeds;
 use crate::node::channel::ctx::NodeTimer;
@@ -121,12 +122,7 @@ impl ReplicaManager {
             return;
         }
 
-        let item_count = config.item_count();
-        // The search for leftovers goes through all items, so it is delayed if there are many.
-        if item_count > limits::MAX_SMALL_CONFIG_ITEMS {
-            let factor = u32::try_from(item_count).unwrap_or(u32::MAX);
-            self.adoption.next_cleanup = now + limits::PER_ITEM_CLEANUP_DELAY * factor;
-        }
+        self.adoption.next_cleanup = now + pause_for(config.item_count(), limits::PER_ITEM_CLEANUP_DELAY);
         let at = self.adoption.next_cleanup.max(now + self.leftover_check_interval(base));
         base.cx.timers.set(NodeTimer::DropLeftovers, at);
     }

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::trials::Trials;
+use crate::base::coverage::reached;
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::member_stage::MemberStage;
@@ -217,6 +218,7 @@ fn is_large_cluster_unsettled(base: &LowerLayers) -> bool {
     if !cx.is_large_cluster() {
         return false;
     }
+    reached!("large library cluster: a round asked whether joins are over");
 
     members.has_stalled_within(CALM_PERIOD, cx.now)
         || cx.others().any(|server| {

@@ -15,6 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::base::coverage::reached;
 use crate::base::id::ServerHash;
 use crate::base::limits;
 use crate::base::time::Time;
@@ -139,6 +140,7 @@ impl ReplicaManager {
             // Most servers have the same news, so one pull replaces all that are scheduled. The
             // next digests show what is left.
             pulls.scheduled.clear();
+            reached!("scale: one pull replaced the others");
         }
         pulls.last_started = Some(base.cx.now);
         pulls.next_start = base.cx.now + pull_interval(&base.cx);
@@ -380,8 +382,7 @@ fn is_unmergeable(catalog: &Catalog, (key, record): &CatalogEntry, their_floor: 
 /// Returns the shortest pause between two pulls. While many servers join, nearly every digest
 /// differs.
 fn pull_interval(cx: &Ctx) -> Duration {
-    let servers = if cx.is_large_cluster() { cx.config.servers.len() as u32 } else { 0 };
-    MIN_PULL_INTERVAL + PER_SERVER_PULL_INTERVAL * servers
+    MIN_PULL_INTERVAL + PER_SERVER_PULL_INTERVAL * cx.config.servers.len() as u32
 }
 
 /// Returns how long a pull waits for the disk.

@@ -17,6 +17,7 @@ use std::time::Duration;
 use serde_json::Map;
 
 use super::errands::Errand;
+use crate::base::coverage::reached;
 use crate::base::id::{ServerHash, ShortId};
 use crate::catalog::{Catalog, CatalogDigest, CatalogKey, CatalogRecord};
 use crate::node::channel::ctx::Ctx;
@@ -48,6 +49,7 @@ impl ReplicaManager {
         // In a large cluster with a quorum, the sender has most likely just joined, and the regular
         // exchange of catalogs with the other members brings its entry.
         if base.cx.is_large_cluster() && base.members.has_quorum {
+            reached!("large library cluster: an unknown sender was not asked");
             return;
         }
 
@@ -89,8 +91,7 @@ impl ReplicaManager {
         let has_bootstrapped = replica.local.joins && base.cx.voting.set().is_some();
         let may_be_lost = (replica.completeness.was_blank_at_start() && !has_bootstrapped)
             || !replica.catalog.is_complete();
-        let is_isolated = !base.members.has_quorum && !base.members.is_quorum_lost_to_overload(&base.cx);
-        (may_be_lost || is_isolated).then_some(replica)
+        (may_be_lost || !base.members.has_quorum).then_some(replica)
     }
 
     /// Handles the catalog of the unknown sender at `from`.

@@ -250,6 +250,7 @@ fn a_server_of_release_a7e94e9_sees_the_same_config() {
     let old = &mut net.nodes[0].parts.base.cx.content_hashes;
     assert_ne!(old.in_format(DigestFormat::Listed), old.in_format(DigestFormat::A7e94e9));
     old.know_only(DigestFormat::A7e94e9);
+    (1..3).for_each(|peer| net.nodes[0].parts.base.members.forget_config(peer));
     net.run(SECOND);
     net.events.clear();
     net.run(SECOND * 20);

@@ -1,0 +1,124 @@
+//! Judges all the time, and not only at rest: items are served while a majority could serve them,
+//! and no replica is declared down that is only slow.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::Orchestrator;
+use super::judge::role;
+use crate::base::quorum::majority;
+use crate::base::time::Time;
+use crate::base::voter_set::Voter;
+use crate::sim::fleet::{Fleet, Machine, Role};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long an item may be without a holder that a majority could serve: a verdict, the quarantine
+/// of a voter that has just started, and the wait for a new member's systems.
+const SERVICE_TIMEOUT: Duration = Duration::from_secs(25);
+/// For so long after a start or a cut, a verdict may still be due to that.
+const VERDICT_DELAY: Duration = Duration::from_secs(15);
+
+#[derive(Default)]
+pub(super) struct ServiceJudge {
+    next_poll: Time,
+    last_cut: Time,
+    /// By item, since when it has had no holder although a majority could have served it.
+    neglected_since: BTreeMap<String, Time>,
+}
+
+impl Orchestrator {
+    pub(super) fn check_service(&mut self) {
+        let now = self.fleet.now;
+        if !self.fleet.network.cuts.is_empty() {
+            self.service.last_cut = now;
+        }
+        if now < self.service.next_poll {
+            return;
+        }
+        self.service.next_poll = now + POLL_INTERVAL;
+
+        let since = |item: &String| self.service.neglected_since.get(item).copied().unwrap_or(now);
+        let neglected = self.neglected_items().into_iter().map(|item| (since(&item), item));
+        self.service.neglected_since = neglected.map(|(since, item)| (item, since)).collect();
+
+        let mut overdue =
+            self.service.neglected_since.iter().filter(|(_, at)| now.since(**at) > SERVICE_TIMEOUT);
+        let Some(item) = overdue.next().map(|(item, _)| item.clone()) else { return };
+        self.service.neglected_since.clear();
+        if let Some(excuse) = self.excuse_of_outage() {
+            self.fleet.excuses.insert(excuse);
+        } else {
+            self.note_why_unserved(&item);
+            self.fleet.fail("service", format!("a majority could serve {item}, and nobody has for too long"));
+        }
+    }
+
+    /// Returns the items without a holder that a majority could serve.
+    fn neglected_items(&self) -> Vec<String> {
+        let mut unheld: Vec<_> = self.items().filter(|item| self.fleet.holders(item).is_empty()).collect();
+        if unheld.is_empty() {
+            return Vec::new();
+        }
+
+        let Some(worker) = self.replicas.iter().find(|at| self.could_serve(**at)) else { return Vec::new() };
+        let known = self.fleet.machines[*worker].tokens();
+        unheld.retain(|item| known.contains_key(*item));
+        unheld.into_iter().map(str::to_owned).collect()
+    }
+
+    /// Returns whether a replica has handlers, and reaches a majority of its voters.
+    fn could_serve(&self, at: usize) -> bool {
+        let (machines, cuts) = (&self.fleet.machines, &self.fleet.network.cuts);
+        let worker = &machines[at];
+        let Some(set) = worker.voter_set().filter(|_| worker.is_ready() && role(worker) == Role::Worker)
+        else {
+            return false;
+        };
+
+        let is_in_reach = |voter: &&Voter| {
+            self.fleet.running().into_iter().any(|other| {
+                let machine = &machines[other];
+                (&machine.name, machine.disk_id(), machine.founding())
+                    == (&voter.name, voter.disk, worker.founding())
+                    && !cuts.contains(&(at, other))
+            })
+        };
+        let mut groups = std::iter::once(&set.voters).chain(&set.former);
+        groups.all(|voters| voters.iter().filter(is_in_reach).count() >= majority(voters.len()))
+    }
+
+    fn excuse_of_outage(&self) -> Option<&'static str> {
+        let mut running = self.fleet.machines.iter().filter(|machine| machine.node.is_some());
+        let has_bad_release =
+            |machine: &Machine| machine.program.as_ref().is_some_and(|it| it.behavior.fails);
+
+        if running.clone().any(has_bad_release) {
+            Some("an item was not served while the handlers of a bad release failed")
+        } else if running.any(Machine::is_disk_full) {
+            Some("an item was not served while a disk was full")
+        } else {
+            None
+        }
+    }
+
+    /// Checks a verdict that a machine has on a server of its config.
+    pub(super) fn check_verdict(&mut self, at: usize, server: usize, generation: u64) {
+        let Fleet { machines, now, .. } = &self.fleet;
+        let Some(id) =
+            machines[at].node.as_ref().and_then(|node| Some(&node.model().servers.get(server)?.id))
+        else {
+            return;
+        };
+
+        let is_subject = |machine: &Machine| {
+            machine.name == *id && machine.node.as_ref().is_some_and(|node| node.generation() == generation)
+        };
+        let is_undisturbed =
+            self.replicas.iter().all(|at| now.since(machines[*at].node_since) > VERDICT_DELAY)
+                && now.since(self.service.last_cut) > VERDICT_DELAY;
+        if is_undisturbed && self.replicas.iter().map(|at| &machines[*at]).any(is_subject) {
+            let what = format!("{} takes {id} for down, which answers", self.name(at));
+            self.fleet.fail("late answer", what);
+        }
+    }
+}

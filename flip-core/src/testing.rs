@@ -1,11 +1,10 @@
 //! Helpers for the unit tests of this crate.
 
-pub(crate) mod cluster;
-
 use std::time::Duration;
 
 use crate::base::id::ShortId;
 use crate::config::{Check, CheckKind, ClusterKey, Config, Item, Profile, Server, System};
+pub(crate) use crate::sim::fleet::cluster;
 
 /// Returns the config of a cluster with a server for each letter of `ids`. All are in one sharded
 /// system without items.

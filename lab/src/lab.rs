@@ -6,6 +6,7 @@
 //! killed with its group, and only when its [`Process`] is dropped.)
 
 mod build;
+mod delay;
 mod faults;
 pub(crate) mod netlink;
 mod plan;
@@ -28,6 +29,7 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use build::Wiring;
+pub use delay::DelayLine;
 use faults::Faults;
 use netlink::Netlink;
 pub use plan::{INTERFACE, Who, host_ip, host_ip6, vip, vip6};

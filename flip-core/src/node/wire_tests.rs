@@ -50,9 +50,9 @@ fn lan_of(ids: &str) -> TestCluster {
 impl TestCluster {
     /// Replaces a node by another generation of it, which has sent nothing yet.
     fn restore_as(&mut self, n: usize, generation: u64) {
-        self.hosts[n].disk.generation = Some(generation - 1);
+        self.machines[n].disk.generation = Some(generation - 1);
         self.restore(n);
-        self.network.in_flight.clear();
+        self.tap.in_flight.clear();
     }
 
     fn duplicates(&self, n: usize) -> usize {
@@ -62,13 +62,13 @@ impl TestCluster {
 
     /// Returns how many datagrams a node refused for this reason.
     fn count(&self, n: usize, why: Refusal) -> u64 {
-        let counts = self.nodes[n].parts.base.cx.channel.refused.counts();
+        let counts = self[n].parts.base.cx.channel.refused.counts();
         counts.get(&format!("{why:?}").to_lowercase()).copied().unwrap_or(0)
     }
 
     /// Returns everything that a datagram could change in a node, as text.
     fn wire_state(&self, n: usize) -> String {
-        let node = &self.nodes[n];
+        let node = &self[n];
         let liveness: Vec<_> = (0..node.parts.base.cx.config.servers.len())
             .map(|server| (node.view().get(server).clone(), node.parts.base.gossip.facts.of(server).clone()))
             .collect();
@@ -106,15 +106,14 @@ const MAX_DELAY: Duration = Duration::from_millis(50);
 #[test]
 fn what_was_recorded_before_a_restart_changes_nothing() {
     let mut lan = lan_of("abc");
-    let recorded: Vec<_> =
-        lan.network.record.iter().filter(|packet| packet.to == lan.addr(1)).cloned().collect();
+    let recorded: Vec<_> = lan.tap.record.iter().filter(|packet| packet.to == lan.addr(1)).cloned().collect();
     assert!(recorded.len() > 20 && recorded.iter().any(|packet| !packet.is_datagram()));
     lan.now += Duration::from_secs(7 * 24 * 3600);
     lan.restore_as(1, 77);
     let before = lan.wire_state(1);
     for packet in &recorded {
         lan.receive(1, packet);
-        for answer in std::mem::take(&mut lan.network.in_flight) {
+        for answer in std::mem::take(&mut lan.tap.in_flight) {
             assert!(answer.to == lan.addr(0) || answer.to == lan.addr(2));
             assert!(answer.data.len() <= packet.data.len());
         }
@@ -124,9 +123,9 @@ fn what_was_recorded_before_a_restart_changes_nothing() {
     assert_eq!(lan.count(1, Refusal::Session), recorded.iter().filter(|p| p.is_datagram()).count() as u64);
     // The same packets are replayed once more beside the real ones. The nodes still find each
     // other.
-    lan.network.in_flight.extend(recorded);
+    lan.tap.in_flight.extend(recorded);
     lan.run(SECOND);
-    assert!(lan.nodes[1].view().all_up());
+    assert!(lan[1].view().all_up());
 }
 
 /// Neither packets of old sessions nor recorded ones of the live session can end the live session.
@@ -138,7 +137,7 @@ fn a_replay_of_former_generations_leaves_the_live_session_alone() {
         lan.run(2 * SECOND);
     }
     let from_b: Vec<_> = lan
-        .network
+        .tap
         .record
         .iter()
         .filter(|packet| packet.from == lan.addr(1) && packet.to == lan.addr(0))
@@ -149,12 +148,12 @@ fn a_replay_of_former_generations_leaves_the_live_session_alone() {
     for packet in &from_b {
         lan.receive(0, packet);
     }
-    lan.network.in_flight.clear();
+    lan.tap.in_flight.clear();
     assert_eq!(lan.wire_state(0), before);
     assert!(lan.count(0, Refusal::Replay) > replays, "its own packets are seen by the window");
     lan.run(SECOND);
     assert_eq!(lan.wire_state(0).split('[').next(), before.split('[').next());
-    assert!(lan.duplicates(0) == 0 && lan.nodes[0].view().all_up());
+    assert!(lan.duplicates(0) == 0 && lan[0].view().all_up());
 }
 
 /// A start costs one round trip more than it would without the challenge.
@@ -165,12 +164,12 @@ fn a_start_costs_one_round_trip_more() {
     lan.restore_as(0, 99);
     lan.handle(0, NodeInput::Timeout);
     let mut hops = 0;
-    while lan.nodes[0].view().get(1).life != Liveness::Up {
+    while lan[0].view().get(1).life != Liveness::Up {
         lan.hop();
         hops += 1;
         assert!(hops <= 4, "greeting, challenge, proof with the greeting again, answer");
     }
-    assert_eq!(lan.nodes[1].view().get(0).generation, 99);
+    assert_eq!(lan[1].view().get(0).generation, 99);
 }
 
 /// A sender that has not proven itself gets no answer that is longer than its packet. Only a
@@ -178,8 +177,7 @@ fn a_start_costs_one_round_trip_more() {
 #[test]
 fn answers_to_the_unproven_are_no_longer_than_what_was_sent() {
     let mut lan = lan_of("abc");
-    let recorded: Vec<_> =
-        lan.network.record.iter().filter(|packet| packet.to == lan.addr(1)).cloned().collect();
+    let recorded: Vec<_> = lan.tap.record.iter().filter(|packet| packet.to == lan.addr(1)).cloned().collect();
     lan.restore_as(1, 66);
     let mut rng = StdRng::seed_from_u64(4);
     let members = [lan.addr(0), lan.addr(2)];
@@ -203,10 +201,10 @@ fn answers_to_the_unproven_are_no_longer_than_what_was_sent() {
         }
         lan.now += Duration::from_millis(rng.random_range(0..30));
         lan.receive(1, &packet);
-        let out: usize = lan.network.in_flight.iter().map(|answer| answer.data.len()).sum();
+        let out: usize = lan.tap.in_flight.iter().map(|answer| answer.data.len()).sum();
         assert!(out <= packet.data.len(), "{out} bytes for {}", packet.data.len());
         // An empty frame only says that a datagram has arrived by TCP.
-        for answer in lan.network.in_flight.drain(..).filter(|answer| !answer.data.is_empty()) {
+        for answer in lan.tap.in_flight.drain(..).filter(|answer| !answer.data.is_empty()) {
             answers += 1;
             let known = members.contains(&answer.to);
             assert!(known || (answer.to == packet.from && answer.data.len() == limits::MIN_DATAGRAM_LEN));
@@ -215,7 +213,7 @@ fn answers_to_the_unproven_are_no_longer_than_what_was_sent() {
     }
     assert!(answers > 1_000, "{answers} answers");
     assert!(elsewhere > 100);
-    assert!(lan.nodes[1].view().iter().filter(|record| record.life == Liveness::Up).count() <= 1);
+    assert!(lan[1].view().iter().filter(|record| record.life == Liveness::Up).count() <= 1);
 }
 
 /// A flood in which everything but the seal is right costs a bounded number of decryptions, and
@@ -225,8 +223,7 @@ fn a_flood_spends_its_own_budget() {
     let mut lan = lan_of("abc");
     let (b, stranger) = (lan.addr(1), addr("198.51.100.9:2200"));
     let mut rng = StdRng::seed_from_u64(5);
-    let real =
-        lan.network.record.iter().rev().find(|p| p.from == b && p.to == lan.addr(0)).expect("one").clone();
+    let real = lan.tap.record.iter().rev().find(|p| p.from == b && p.to == lan.addr(0)).expect("one").clone();
     // After a restart, the receiver does not know the counters of that datagram.
     lan.restore_as(0, 9);
     for n in 0..50_000 {
@@ -237,10 +234,10 @@ fn a_flood_spends_its_own_budget() {
     }
     assert_eq!(lan.count(0, Refusal::Seal), 2 * u64::from(limits::DECRYPT_BURST));
     assert_eq!(lan.count(0, Refusal::Budget), 50_000 - 2 * u64::from(limits::DECRYPT_BURST));
-    let datagrams = lan.network.in_flight.len();
+    let datagrams = lan.tap.in_flight.len();
     lan.handle(0, NodeInput::Timeout);
     lan.run(3 * SECOND);
-    assert!(datagrams == 0 && lan.nodes[0].view().all_up());
+    assert!(datagrams == 0 && lan[0].view().all_up());
     let events = lan.events.iter().filter(|(n, event)| *n == 0 && matches!(event, Event::Refused { .. }));
     assert!(events.count() < 20, "refusals are counted, not reported one by one");
 }
@@ -251,11 +248,8 @@ fn a_flood_spends_its_own_budget() {
 fn a_listener_spends_nobodys_budget() {
     let mut lan = lan_of("abc");
     let (from, to) = (lan.addr(0), lan.addr(1));
-    let captured = lan
-        .network
-        .record
-        .iter()
-        .rfind(|packet| (packet.from, packet.to) == (from, to) && packet.is_datagram());
+    let captured =
+        lan.tap.record.iter().rfind(|packet| (packet.from, packet.to) == (from, to) && packet.is_datagram());
     let captured = captured.expect("they speak").clone();
     for counter in 0..50_000u64 {
         let mut forged = captured.clone();
@@ -266,11 +260,11 @@ fn a_listener_spends_nobodys_budget() {
     }
     assert_eq!((lan.count(1, Refusal::Cluster), lan.count(1, Refusal::Replay)), (25_000, 25_000));
     assert_eq!(lan.count(1, Refusal::Budget), 0);
-    let before = lan.nodes[1].parts.base.members.last_heard(0);
+    let before = lan[1].parts.base.members.last_heard(0);
     lan.now += MILLI;
     lan.handle(0, NodeInput::Command { request: 5, command: Command::Drain { server: "c".to_owned() } });
     lan.hop();
-    assert!(lan.nodes[1].parts.base.members.last_heard(0) > before);
+    assert!(lan[1].parts.base.members.last_heard(0) > before);
 }
 
 /// The servers get a new key file one after the other, as config management does it.
@@ -278,9 +272,9 @@ fn a_listener_spends_nobodys_budget() {
 fn a_new_key_in_the_file_cuts_nobody_off() {
     let mut lan = lan_of("abc");
     for n in 0..3 {
-        let config = Config { key: ClusterKey([9; 32]), ..lan.nodes[n].config().clone() };
-        assert!(lan.hosts[n].disk.node.keys.is_some(), "it is known which key the config had");
-        lan.hosts[n].config = Arc::new(config);
+        let config = Config { key: ClusterKey([9; 32]), ..lan[n].config().clone() };
+        assert!(lan.machines[n].disk.keys.is_some(), "it is known which key the config had");
+        lan.hosts[n].config = Some(config);
         lan.restore(n);
         lan.handle(n, NodeInput::Timeout);
         lan.run(3 * SECOND);
@@ -295,11 +289,11 @@ fn a_resumed_snapshot_is_accepted_again() {
     let mut lan = lan_of("abc");
     // These are more datagrams than the window of a session has counters.
     lan.run(150 * SECOND);
-    lan.nodes[0].parts.base.cx.channel.seals.rewind();
+    lan[0].parts.base.cx.channel.seals.rewind();
     lan.run(2 * SECOND);
-    assert!(!lan.nodes[0].has_quorum() && !lan.nodes[1].view().is_up(0));
+    assert!(!lan[0].has_quorum() && !lan[1].view().is_up(0));
     lan.run(10 * SECOND);
-    assert!(lan.nodes[0].has_quorum() && lan.nodes[1].view().is_up(0));
+    assert!(lan[0].has_quorum() && lan[1].view().is_up(0));
     assert!(lan.stops.is_empty());
 }
 
@@ -311,12 +305,12 @@ fn a_server_may_restart_at_another_address() {
     let mut config = testing::config("abc", "a");
     config.servers[0].addr = elsewhere;
     lan.now += MILLI;
-    lan.hosts[0].config = Arc::new(config);
+    lan.hosts[0].config = Some(config);
     lan.restore_as(0, 60);
     lan.handle(0, NodeInput::Timeout);
     lan.run(12 * SECOND);
     assert!(lan.stops.is_empty() && (0..3).all(|n| lan.duplicates(n) == 0), "{:?}", lan.events);
-    for node in lan.nodes.iter() {
+    for node in lan.nodes() {
         assert!(node.view().all_up());
         assert!(node.status(lan.now).members[0].address == "127.0.0.1:2998");
     }
@@ -328,7 +322,7 @@ fn a_server_may_restart_at_another_address() {
 fn a_rewritten_port_is_heard_and_named() {
     let mut lan = empty_lan();
     let inside = testing::config("abc", "a").my().addr;
-    lan.network.nat = Some((inside, SocketAddr::new(inside.ip(), 50123)));
+    lan.tap.nat = Some((inside, SocketAddr::new(inside.ip(), 50123)));
     for id in ["a", "b", "c"] {
         lan.add_node(testing::config("abc", id));
     }
@@ -349,7 +343,7 @@ fn the_address_that_datagrams_were_sealed_for_is_found() {
     let mut lan = lan_of("abc");
     let (b, here) = (lan.addr(1), lan.addr(0));
     (1..3).for_each(|n| lan.power_off(n));
-    lan.network.in_flight.clear();
+    lan.tap.in_flight.clear();
     // The next datagrams of b come later than the last one that was opened.
     lan.now += MILLI;
     let mut seals = {
@@ -371,7 +365,7 @@ fn the_address_that_datagrams_were_sealed_for_is_found() {
 fn the_report_of_one_member_stops_no_server_that_others_accept() {
     let mut lan = lan_of("abc");
     let other = addr("127.0.0.1:2999");
-    let node = &mut lan.nodes[0];
+    let node = &mut lan[0];
     let notice = DuplicateNotice { session: 1, known_ms: 1_000_000, other };
     node.parts.base.members.on_duplicate(&mut node.parts.base.cx, 1, other, notice);
     assert!(!node.is_leaving(), "c accepts it");
@@ -390,10 +384,10 @@ fn a_report_from_an_unknown_address_begins_a_contest_only_if_the_member_is_not_a
         let notice = DuplicateNotice { session: 1, known_ms: 1, other: addr("127.0.0.1:1") };
         for _ in 0..2 {
             lan.run(5 * SECOND);
-            let base = &mut lan.nodes[0].parts.base;
+            let base = &mut lan[0].parts.base;
             base.members.on_duplicate(&mut base.cx, 1, addr("127.0.0.1:2999"), notice);
         }
-        assert_eq!(lan.nodes[0].is_leaving(), has_moved);
+        assert_eq!(lan[0].is_leaving(), has_moved);
     }
 }
 
@@ -415,11 +409,11 @@ fn a_second_daemon_gives_way() {
         [second, 0, 1].iter().all(|n| lan.duplicates(*n) == 1),
         "both daemons report it, and so does a server that hears both"
     );
-    assert!(!lan.nodes[second].parts.base.members.ever_had_quorum);
+    assert!(!lan.events.iter().any(|(at, event)| *at == second && matches!(event, Event::QuorumSeen)));
     for (n, before) in (1..3).zip(before) {
         let (was, is) = (before.split_once('[').expect("liveness"), lan.wire_state(n));
         assert_eq!(Some(was.0), is.split('[').next());
-        assert_eq!(lan.nodes[n].view().get(0).generation, 1, "the first keeps all");
+        assert_eq!(lan[n].view().get(0).generation, 1, "the first keeps all");
     }
     for n in [0, 1] {
         let hints = lan.hints(n);
@@ -439,26 +433,21 @@ fn a_second_daemon_gives_way() {
 fn a_copy_is_no_second_daemon() {
     let mut lan = lan_of("abc");
     let (own, copier) = (lan.addr(0), addr("198.51.100.1:9"));
-    let old: Vec<_> = lan
-        .network
-        .record
-        .iter()
-        .filter(|packet| packet.from == own && packet.is_datagram())
-        .cloned()
-        .collect();
+    let old: Vec<_> =
+        lan.tap.record.iter().filter(|packet| packet.from == own && packet.is_datagram()).cloned().collect();
     lan.restore_as(0, 50);
     lan.handle(0, NodeInput::Timeout);
     let copies = |lan: &mut TestCluster, packets: &[Packet]| {
         for packet in packets.iter().filter(|packet| packet.from == own && packet.is_datagram()) {
-            lan.network.in_flight.push_front(Packet { from: copier, ..packet.clone() });
+            lan.tap.in_flight.push_front(Packet { from: copier, ..packet.clone() });
         }
     };
     copies(&mut lan, &old);
     let mut answers = 0;
     for _ in 0..12 {
-        let in_flight: Vec<_> = lan.network.in_flight.iter().cloned().collect();
+        let in_flight: Vec<_> = lan.tap.in_flight.iter().cloned().collect();
         copies(&mut lan, &in_flight);
-        for packet in lan.network.in_flight.iter_mut().filter(|packet| packet.to == copier) {
+        for packet in lan.tap.in_flight.iter_mut().filter(|packet| packet.to == copier) {
             (packet.from, packet.to) = (copier, own);
             answers += 1;
         }
@@ -468,7 +457,7 @@ fn a_copy_is_no_second_daemon() {
     lan.run(SECOND);
     assert!(lan.stops.is_empty() && (0..3).all(|n| lan.duplicates(n) == 0), "{:?}", lan.events);
     for n in 1..3 {
-        assert_eq!(lan.nodes[n].view().get(0).generation, 50);
+        assert_eq!(lan[n].view().get(0).generation, 50);
         assert_eq!(lan.hints(n), Vec::<String>::new());
     }
 }
@@ -484,22 +473,22 @@ fn two_that_share_an_address_are_told_apart() {
     lan.restore_as(second, 9);
     lan.handle(second, NodeInput::Timeout);
     lan.run(Duration::from_millis(20));
-    assert_eq!(lan.nodes[1].view().get(0).generation, 9, "for all they know it was restarted");
+    assert_eq!(lan[1].view().get(0).generation, 9, "for all they know it was restarted");
     lan.freeze(second);
     lan.thaw(0);
     lan.run(SECOND);
     assert_eq!(lan.duplicates(1), 1);
-    lan.network.in_flight.clear();
+    lan.tap.in_flight.clear();
     // Everything that the second daemon sends from here on is answered by a challenge, and its
     // proof by a report of the first one. Both daemons receive these answers.
     lan.handle(3, NodeInput::Timeout);
     for _ in 0..2 {
-        for packet in std::mem::take(&mut lan.network.in_flight) {
+        for packet in std::mem::take(&mut lan.tap.in_flight) {
             if let Some(n) = (1..3).find(|n| lan.addr(*n) == packet.to) {
                 lan.receive(n, &packet);
             }
         }
-        for answer in std::mem::take(&mut lan.network.in_flight) {
+        for answer in std::mem::take(&mut lan.tap.in_flight) {
             lan.receive(3, &answer);
             lan.receive(0, &answer);
         }
@@ -508,8 +497,8 @@ fn two_that_share_an_address_are_told_apart() {
     assert!(lan.stops.iter().all(|(n, _)| *n == 3), "the older does not");
     lan.power_off(3);
     lan.run(8 * SECOND);
-    assert!(lan.nodes[1].view().is_up(0), "the first is back");
-    assert!(lan.nodes[0].parts.base.cx.generation > 9);
+    assert!(lan[1].view().is_up(0), "the first is back");
+    assert!(lan[0].parts.base.cx.generation > 9);
 }
 
 /// A stream of an unknown session is answered by a challenge, and the request is repeated.
@@ -518,20 +507,19 @@ fn a_refused_stream_is_asked_again() {
     let mut lan = lan_of("abc");
     lan.restore_as(1, 88);
     let now = lan.now;
-    let node = &mut lan.nodes[0];
+    let node = &mut lan[0];
     node.parts.base.gossip.sync.reset_first_contact();
     node.parts.base.cx.now = now + 10 * SECOND;
     node.parts.base.gossip.request_state(&mut node.parts.base.cx, &node.parts.base.members, 1);
     lan.now += 10 * SECOND;
     // The node sends the request with the next input.
     lan.handle(0, NodeInput::Unreachable { addr: addr("192.0.2.99:1") });
-    assert!(lan.network.in_flight.iter().any(|packet| !packet.is_datagram()));
+    assert!(lan.tap.in_flight.iter().any(|packet| !packet.is_datagram()));
     lan.hop();
-    assert!(lan.network.in_flight.iter().all(Packet::is_datagram), "no answer but a challenge");
+    assert!(lan.tap.in_flight.iter().all(Packet::is_datagram), "no answer but a challenge");
     let mut asked = 0;
     for _ in 0..6 {
-        asked +=
-            lan.network.in_flight.iter().filter(|packet| packet.sender == 0 && packet.is_request()).count();
+        asked += lan.tap.in_flight.iter().filter(|packet| packet.sender == 0 && packet.is_request()).count();
         lan.hop();
     }
     assert!(asked >= 1, "asked again as soon as the session is known");
@@ -546,7 +534,7 @@ fn a_wrong_key_is_hinted_at() {
     config.key = ClusterKey([8; 32]);
     for n in 0..3 {
         let letter = char::from(b'a' + u8::try_from(n).expect("few"));
-        lan.hosts[n].config = Arc::new(testing::config("abcd", &letter.to_string()));
+        lan.hosts[n].config = Some(testing::config("abcd", &letter.to_string()));
         lan.restore_as(n, 20);
     }
     let d = lan.add_node(config);
@@ -573,18 +561,17 @@ fn a_wrong_key_is_hinted_at() {
 fn refusals_come_in_the_order_of_the_work() {
     let mut lan = lan_of("abc");
     let b = lan.addr(1);
-    let real =
-        lan.network.record.iter().rev().find(|p| p.from == b && p.to == lan.addr(0)).expect("one").clone();
-    let mut fresh = lan.nodes[1].parts.seal_for(0, Vec::new());
+    let real = lan.tap.record.iter().rev().find(|p| p.from == b && p.to == lan.addr(0)).expect("one").clone();
+    let mut fresh = lan[1].parts.seal_for(0, Vec::new());
     fresh[HEADER_LEN] ^= 0x55;
     let stranger = Arc::new(testing::config("abcx", "x"));
     let mut stranger = PacketSealer::new(Arc::clone(&stranger), KeyRing::new(stranger.key.clone()), 9);
     let stranger = stranger.seal(lan.addr(0), WIRE_VERSION, 0, &[0; 40], 1);
     let mut seen = BTreeMap::new();
     let mut send = |data: &[u8]| {
-        let before = lan.nodes[0].parts.base.cx.channel.refused.counts();
+        let before = lan[0].parts.base.cx.channel.refused.counts();
         lan.handle(0, NodeInput::Datagram { from: b, data });
-        let after = lan.nodes[0].parts.base.cx.channel.refused.counts();
+        let after = lan[0].parts.base.cx.channel.refused.counts();
         let why = after.into_iter().find(|(why, count)| before.get(why) != Some(count)).expect("refused").0;
         *seen.entry(why.clone()).or_insert(0) += 1;
         why
@@ -614,16 +601,16 @@ const NEW: ClusterKey = ClusterKey([42; 32]);
 fn a_rolling_upgrade_loses_nothing() {
     let mut lan = lan_of("abc");
     let versions = |lan: &TestCluster| {
-        let tail = lan.network.record.iter().rev().take(30);
+        let tail = lan.tap.record.iter().rev().take(30);
         tail.map(|packet| packet.data[0]).collect::<std::collections::BTreeSet<_>>()
     };
     for n in 0..3 {
         assert_eq!(versions(&lan), [0xF1].into(), "before {n} is upgraded");
         lan.restore_as(n, 40 + n as u64);
-        lan.nodes[n].speak_next_version();
+        lan[n].speak_next_version();
         lan.handle(n, NodeInput::Timeout);
         lan.run(3 * SECOND);
-        assert!(lan.nodes.iter().all(|node| node.has_quorum() && node.view().all_up()));
+        assert!(lan.nodes().all(|node| node.has_quorum() && node.view().all_up()));
     }
     lan.run(3 * SECOND);
     assert_eq!(versions(&lan), [0xF2].into());
@@ -658,7 +645,7 @@ fn script_facts_reach_all_servers_despite_loss() {
     // With its digests, b passes on the script facts that c missed.
     lan.run(10 * SECOND);
     for n in 0..3 {
-        let node = &lan.nodes[n];
+        let node = &lan[n];
         assert_eq!(
             node.parts.base.gossip.script_facts(&node.parts.base.members, 0),
             [("load".to_owned(), "0.5".to_owned())].into(),
@@ -680,7 +667,7 @@ fn script_facts_reach_all_servers_despite_loss() {
     lan.heal();
     lan.command(0, active(true, "disk full")).expect("accepted");
     lan.run(SECOND);
-    assert!((0..3).all(|n| !lan.nodes[n].is_inactive(0)));
+    assert!((0..3).all(|n| !lan[n].is_inactive(0)));
 }
 
 #[test]
@@ -693,7 +680,7 @@ fn facts_of_the_daemon_make_room_for_script_facts() {
     assert!(lan.command(0, fact(PROBLEMS_FACT, Some(&long))).is_err(), "scripts keep theirs");
     lan.run(SECOND);
     let facts =
-        |lan: &TestCluster| lan.nodes[1].status(lan.now).members[0].facts.keys().cloned().collect::<Vec<_>>();
+        |lan: &TestCluster| lan[1].status(lan.now).members[0].facts.keys().cloned().collect::<Vec<_>>();
     assert_eq!(facts(&lan), ["a", "b"]);
 }
 
@@ -703,13 +690,13 @@ fn script_facts_of_an_earlier_generation_are_void() {
     lan.command(0, active(false, "disk")).expect("accepted");
     lan.command(0, fact("x", Some("1"))).expect("accepted");
     lan.run(SECOND);
-    assert!(lan.nodes[1].is_inactive(0));
+    assert!(lan[1].is_inactive(0));
     lan.restore_as(0, 9);
     lan.handle(0, NodeInput::Timeout);
     lan.run(5 * SECOND);
     for n in 0..3 {
-        assert!(!lan.nodes[n].is_inactive(0), "at {n}");
-        assert!(script_facts_of_first(&lan.nodes[n]).is_empty(), "at {n}");
+        assert!(!lan[n].is_inactive(0), "at {n}");
+        assert!(script_facts_of_first(&lan[n]).is_empty(), "at {n}");
     }
 }
 
@@ -726,16 +713,16 @@ fn script_facts_have_limits() {
     assert!(lan.command(0, fact("one more", Some("1"))).is_err());
     assert!(lan.command(0, fact("0", Some(&"x".repeat(limits::MAX_SCRIPT_FACTS_LEN)))).is_err());
     assert_eq!(
-        script_facts_of_first(&lan.nodes[0]).len(),
+        script_facts_of_first(&lan[0]).len(),
         limits::MAX_SCRIPT_FACTS,
         "what was refused changes nothing"
     );
     // The longest script facts that are allowed fit into one datagram.
     let rest = limits::MAX_SCRIPT_FACTS_LEN
-        - script_facts_of_first(&lan.nodes[0]).iter().map(|(k, v)| k.len() + v.len() + 4).sum::<usize>();
+        - script_facts_of_first(&lan[0]).iter().map(|(k, v)| k.len() + v.len() + 4).sum::<usize>();
     lan.command(0, fact("0", Some(&"x".repeat(rest + 1)))).expect("accepted");
     lan.run(SECOND);
-    assert_eq!(script_facts_of_first(&lan.nodes[2]).len(), limits::MAX_SCRIPT_FACTS);
+    assert_eq!(script_facts_of_first(&lan[2]).len(), limits::MAX_SCRIPT_FACTS);
 }
 
 /// Returns the facts that the first server published, as this node knows them.

@@ -113,7 +113,7 @@ mod tests {
             }
             cluster.run(MS(3000));
         }
-        assert_eq!(cluster.nodes[server].link_state(ITEM), state, "arranged for {event}");
+        assert_eq!(cluster[server].link_state(ITEM), state, "arranged for {event}");
         (cluster, server)
     }
 
@@ -149,7 +149,7 @@ mod tests {
                 // must not wait long enough for one.
                 let checks = event.starts_with("health");
                 cluster.run(if state == Booting && checks { MS(250) } else { MS(6000) });
-                let found = cluster.nodes[server].link_state(ITEM);
+                let found = cluster[server].link_state(ITEM);
                 assert_eq!(found, expected, "{state} and {event}: {:?}", cluster.states());
                 assert!(cluster.effects.check_times[server].len() > runs, "checks ran on");
             }

@@ -24,12 +24,22 @@ impl<T> Default for WorldQueue<T> {
 impl<T> WorldQueue<T> {
     pub(super) fn push(&mut self, at: Time, what: T) {
         self.sequence += 1;
+        self.insert(at, self.sequence, what);
+    }
+
+    /// Plans an event for after those of the same time that [`Self::push`] plans, even later.
+    pub(super) fn push_last(&mut self, at: Time, what: T) {
+        self.sequence += 1;
+        self.insert(at, self.sequence | 1 << 63, what);
+    }
+
+    fn insert(&mut self, at: Time, order: u64, what: T) {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);
             u32::try_from(self.slots.len() - 1).expect("fewer than four billion happenings wait")
         });
         self.slots[slot as usize] = Some(what);
-        self.heap.push(Reverse((at, self.sequence, slot)));
+        self.heap.push(Reverse((at, order, slot)));
     }
 
     /// Removes the next event, if it is due at `until` or before.

@@ -137,7 +137,7 @@ fn wait_ready(link: &str) -> anyhow::Result<()> {
 }
 
 /// Returns the hardware address of the interface of a host or of the client.
-fn mac(who: Who) -> Mac {
+pub(super) fn mac(who: Who) -> Mac {
     [2, 0x77, 0, 0, 0, last(who)]
 }
 

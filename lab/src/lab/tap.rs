@@ -91,7 +91,7 @@ impl Drop for Tap {
     }
 }
 
-fn open() -> anyhow::Result<Socket> {
+pub(super) fn open() -> anyhow::Result<Socket> {
     let index = i32::try_from(Netlink::open()?.index(INTERFACE)?)?;
     let protocol = u16::try_from(libc::ETH_P_ALL)?.to_be();
     // With protocol 0, the socket receives nothing before it is bound to one interface.

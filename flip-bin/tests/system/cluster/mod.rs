@@ -11,6 +11,7 @@ mod file_edits;
 mod flood;
 mod join;
 mod kubernetes;
+mod links;
 mod names;
 mod pool;
 mod recovery;

@@ -58,7 +58,7 @@ mod tests {
         // Nothing is sent to the sender itself, to an unknown server, or to one that is not up.
         net.say(1, Some(1), b"x".to_vec());
         net.say(1, Some(99), b"x".to_vec());
-        let node = &mut net.nodes[0];
+        let node = &mut net[0];
         node.parts.base.members.accept_leave(&mut node.parts.base.cx, 2, 1);
         net.say(0, Some(2), b"x".to_vec());
         assert!(net.take().iter().all(Vec::is_empty));
@@ -75,8 +75,8 @@ mod tests {
         assert!(net.take()[1].is_empty());
         // A longer message from another sender is refused.
         let long = UserMessage { topic: 9, data: vec![7; limits::MAX_USER_MESSAGE_LEN + 1] };
-        net.nodes[1].parts.base.cx.on_user_message(0, long);
-        assert!(net.nodes[1].parts.base.cx.channel.refused.counts().contains_key("malformed"));
+        net[1].parts.base.cx.on_user_message(0, long);
+        assert!(net[1].parts.base.cx.channel.refused.counts().contains_key("malformed"));
     }
 
     #[test]
@@ -86,7 +86,7 @@ mod tests {
             net.say(0, Some(2), vec![1]);
         }
         assert_eq!(net.take()[2].len(), limits::USER_MESSAGE_BURST as usize);
-        assert_eq!(net.nodes[2].parts.base.cx.channel.refused.counts().get("budget"), Some(&50));
+        assert_eq!(net[2].parts.base.cx.channel.refused.counts().get("budget"), Some(&50));
         net.say(1, Some(2), vec![2]);
         assert_eq!(net.take()[2], [(1, 9, vec![2])]);
         net.now += MS(100);

@@ -33,7 +33,7 @@ fn is_united(cluster: &TestCluster) -> bool {
         && cluster.running().all(|at| cluster.servers(at).len() == count)
         && cluster.all_up()
         && cluster.settled_set().is_some()
-        && cluster.holders_of("job").len() == 1
+        && cluster.holders_of("leader").len() == 1
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn a_forgotten_member_returns() {
     options.timing.forget_after = 10 * SECOND;
     let mut cluster = TestCluster::members(1, &options);
     let spare = cluster.add_member(&options);
-    cluster.declare_singleton(spare);
+    cluster.wait_for_declaration(spare);
     let founding = cluster.voter_set(0).expect("a set").founding;
     cluster.cut_off(&[2]);
     cluster.run_until(|cluster| cluster.servers(0) == ["a", "b", "d"]);
@@ -59,10 +59,11 @@ fn a_forgotten_member_returns() {
 fn of_two_clusters_with_one_name_one_goes_on_with_higher_tokens() {
     let options = MemberOptions::by_dns(1);
     let mut cluster = TestCluster::members(1, &options);
+    cluster.broken_assumption = Some("a second cluster is bootstrapped");
     cluster.cut_off(&[0]);
     cluster.list_in_dns(&[1]);
     let second = cluster.add_member(&options);
-    cluster.declare_singleton(second);
+    cluster.wait_for_declaration(second);
     cluster.run_until(|cluster| cluster.holders() == [0, 1]);
     let (older, token) = (cluster.voter_set(0).expect("a set").founding, highest_token(&cluster));
 
@@ -110,6 +111,7 @@ fn force_quorum_changes_nothing_while_there_is_a_quorum() {
 #[test]
 fn voters_that_were_given_up_follow_the_forced_quorum() {
     let (mut cluster, _) = three_members(None);
+    cluster.broken_assumption = Some("a quorum is forced beside a running one");
     cluster.cut_off(&[1, 2]);
     cluster.force_quorum(0).expect("it is not leaving");
     cluster.run_until(|cluster| cluster.voters(0) == "a" && cluster.holders().len() == 2);
@@ -190,7 +192,7 @@ fn recover_after_ignores_a_silent_minority() {
     // Of two new pods, only one starts.
     cluster.list_in_dns(&[0, 3, 4]);
     cluster.add_member(&options);
-    cluster.run_until(|cluster| cluster.holders() == [0]);
+    cluster.run_until(|cluster| cluster.holders().len() == 1);
     assert_eq!(recoveries(&cluster), [(0, RecoveryCause::Unlisted)]);
 }
 
@@ -213,5 +215,5 @@ fn a_cluster_with_a_majority_does_not_yield_to_a_forced_one_without() {
     cluster.list_in_dns(&[0, 1, 2]);
     cluster.run_until(|cluster| cluster.voter_set(0).is_some_and(|set| set.founding == founding));
     assert_eq!(cluster.voter_set(1).map(|set| set.founding), Some(founding));
-    assert_eq!(cluster.holders_of("job").len(), 1);
+    assert_eq!(cluster.holders_of("leader").len(), 1);
 }

@@ -423,7 +423,7 @@ mod tests {
             cluster.reconnect(2);
             cluster.run(MS(20_000));
 
-            for node in cluster.nodes.iter() {
+            for node in cluster.nodes() {
                 let base = &node.parts.base;
                 assert_eq!(base.gossip.is_drained(&base.cx, 2), later, "drained at first: {at_first}");
             }

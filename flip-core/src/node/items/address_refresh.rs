@@ -279,7 +279,7 @@ mod tests {
         cluster.run(Duration::from_secs(10));
         for _ in 0..500 {
             cluster.run(MS(10));
-            for node in cluster.nodes.iter() {
+            for node in cluster.nodes() {
                 let expiry = node.parts.base.leases.kernel_lifetimes.values();
                 let ends = expiry.map(|expiry| match expiry {
                     KernelLifetime::Until(until) => *until,

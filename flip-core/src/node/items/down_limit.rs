@@ -102,7 +102,7 @@ mod tests {
         assert_eq!(cluster.states(), [ItemState::Releasing, ItemState::Standby, ItemState::Standby]);
 
         cluster.cut_off(&[0]);
-        let term = cluster.nodes[0].lease_term(ITEM).expect("it is still renewed");
+        let term = cluster[0].lease_term(ITEM).expect("it is still renewed");
         cluster.run(term.down_deadline().since(cluster.now) - MS(10));
         assert!(cluster.effects.cancelled_hooks.is_empty());
         cluster.run(MS(20));

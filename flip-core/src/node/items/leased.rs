@@ -298,7 +298,7 @@ mod tests {
             config.systems[0].items = testing::items(items);
             config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = isolated);
         });
-        cluster.nodes.iter_mut().for_each(|node| node.set_fenced(true));
+        cluster.nodes_mut().for_each(|node| node.set_fenced(true));
         cluster.run(Duration::from_secs(20));
         assert_eq!(cluster.holders().len(), 1);
         cluster
@@ -317,13 +317,13 @@ mod tests {
         cluster.cut_off(&[2]);
         cluster.run(Duration::from_secs(10));
 
-        let leases = &cluster.nodes[0].parts.base.leases;
+        let leases = &cluster[0].parts.base.leases;
         assert_eq!((leases.held_count(), leases.holder.granted_count(2)), (ITEMS / 2, ITEMS / 3));
         assert!(leases.pending_claims.is_empty() && leases.shared.detached().is_empty());
 
         cluster.heal();
         cluster.run(Duration::from_secs(10));
-        let leases = &cluster.nodes[0].parts.base.leases;
+        let leases = &cluster[0].parts.base.leases;
         assert_eq!((leases.held_count(), leases.holder.granted_count(2)), (ITEMS / 2, ITEMS / 2));
     }
 
@@ -331,8 +331,8 @@ mod tests {
     fn wake_ups(cluster: &mut TestCluster, node: usize) -> usize {
         let (end, mut count) = (cluster.now + Duration::from_secs(60), 0);
         while cluster.now < end {
-            let next = cluster.nodes.iter().filter_map(|node| node.poll_timeout()).min().expect("a timer");
-            count += usize::from(cluster.nodes[node].poll_timeout() == Some(next));
+            let next = cluster.nodes().filter_map(|node| node.poll_timeout()).min().expect("a timer");
+            count += usize::from(cluster[node].poll_timeout() == Some(next));
             cluster.run(next.since(cluster.now));
         }
         count / 60
@@ -352,7 +352,7 @@ mod tests {
             assert!(count <= batch_size, "{count} a second with {items} of {isolated:?}");
             assert_eq!(cluster.events, []);
             let soon = cluster.now + if isolated == IsolationPolicy::Keep { MS(39_000) } else { MS(200) };
-            for expiry in cluster.nodes[holder].parts.base.leases.kernel_lifetimes.values() {
+            for expiry in cluster[holder].parts.base.leases.kernel_lifetimes.values() {
                 assert!(matches!(expiry, KernelLifetime::Until(until) if *until > soon), "{expiry:?}");
             }
         }
@@ -369,7 +369,7 @@ mod tests {
                 cluster.heal();
             }
             cluster.run(MS(2000));
-            let expiry = cluster.nodes[holder].parts.base.leases.kernel_lifetimes.get(&0).copied();
+            let expiry = cluster[holder].parts.base.leases.kernel_lifetimes.get(&0).copied();
             assert_eq!(expiry.map(|expiry| expiry == KernelLifetime::Forever), Some(alone));
         }
     }

@@ -80,7 +80,7 @@ impl LowerLayers {
         }
     }
 
-    pub(super) fn is_in_partial_cut(&self, server: usize) -> bool {
+    pub(crate) fn is_in_partial_cut(&self, server: usize) -> bool {
         self.gossip.lacks_quorum(&self.members, server)
             && self.members.view.is_up(server)
             && self.acts_on_reports_from().is_some_and(|from| from <= self.cx.now)
@@ -91,5 +91,59 @@ impl LowerLayers {
     fn acts_on_reports_from(&self) -> Option<Time> {
         let since = self.members.last_quorum_change().filter(|_| self.members.has_quorum)?;
         Some(since + self.cx.config.lease)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::cluster::{SECOND, TestCluster, daemon_files};
+
+    /// Starts four daemons, of which a holds x, and then lets a reach only d.
+    fn with_half_cut_holder(isolated: &str) -> TestCluster {
+        let item = format!(r#"{{"name": "x", "isolated": "{isolated}", "prefer": "a"}}"#);
+        let mut cluster = TestCluster::from_files(1, daemon_files("abcd", &item));
+        cluster.run_until(|cluster| cluster.holders() == [0]);
+        cluster.run(10 * SECOND);
+
+        (1..3).for_each(|other| cluster.cut_link(0, other));
+        cluster
+    }
+
+    #[test]
+    fn the_others_serve_a_leased_item_until_its_server_has_a_quorum_again() {
+        let mut cluster = with_half_cut_holder("drop");
+        let lease = cluster[0].config().lease;
+        cluster.run(3 * lease);
+
+        assert!(cluster[3].view().is_up(0), "too few voters miss it");
+        assert!(matches!(cluster.holders()[..], [1..=3]), "{:?}", cluster.states());
+        let hints = cluster.hints(3);
+        assert!(hints.iter().any(|hint| hint.starts_with("a reaches no quorum")), "{hints:?}");
+
+        cluster.heal();
+        cluster.run_until(|cluster| cluster.holders() == [0]);
+    }
+
+    #[test]
+    fn an_item_that_needs_no_quorum_stays() {
+        let mut cluster = with_half_cut_holder("keep");
+        cluster.effects.hooks.clear();
+        cluster.run(30 * SECOND);
+        assert_eq!((cluster.holders(), &cluster.effects.hooks[..]), (vec![0], &[][..]));
+    }
+
+    #[test]
+    fn a_short_cut_is_not_reported() {
+        let mut cluster = with_half_cut_holder("drop");
+        cluster.run_until(|cluster| !cluster[0].has_quorum());
+        cluster.run(cluster[0].config().lease / 2);
+        cluster.heal();
+
+        let end = cluster.now + 10 * SECOND;
+        cluster.run_until(|cluster| {
+            let base = &cluster[3].parts.base;
+            assert!(!base.gossip.lacks_quorum(&base.members, 0));
+            cluster.now >= end
+        });
     }
 }

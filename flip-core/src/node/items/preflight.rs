@@ -171,7 +171,7 @@ mod tests {
     fn a_server_that_could_not_take_over_is_passed_over() {
         for mut cluster in clusters() {
             report(&mut cluster, 1, Err("no IAM role"));
-            let own = cluster.nodes[1].status(cluster.now);
+            let own = cluster[1].status(cluster.now);
             assert_eq!(own.items[0].local_problem().as_deref(), Some("preflight: no IAM role"));
 
             cut_off_holder(&mut cluster);
@@ -182,7 +182,7 @@ mod tests {
     #[test]
     fn an_api_that_is_down_for_all_moves_nothing_and_is_reported() {
         for mut cluster in clusters() {
-            let level = |cluster: &TestCluster| cluster.nodes[2].status(cluster.now).level();
+            let level = |cluster: &TestCluster| cluster[2].status(cluster.now).level();
             assert_eq!(level(&cluster), HealthLevel::Ok);
 
             for node in 0..3 {
@@ -203,7 +203,7 @@ mod tests {
     fn a_drain_is_refused_beforehand_if_no_standby_passes() {
         for mut cluster in clusters() {
             let objections = |cluster: &TestCluster| {
-                cluster.nodes[0].plan(&[WhatIf::Stop("a".into())], cluster.now).unwrap().against.len()
+                cluster[0].plan(&[WhatIf::Stop("a".into())], cluster.now).unwrap().against.len()
             };
 
             report(&mut cluster, 1, Err("the agent is missing"));

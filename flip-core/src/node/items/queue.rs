@@ -435,7 +435,7 @@ mod tests {
         });
         cluster.run(MS(5_000));
         let here = |cluster: &TestCluster| {
-            let states = cluster.nodes.iter().flat_map(|node| node.parts.items.table.states());
+            let states = cluster.nodes().flat_map(|node| node.parts.items.table.states());
             states.filter(|state| *state == ItemState::Active).count()
         };
         assert_eq!(here(&cluster), 3 * many);

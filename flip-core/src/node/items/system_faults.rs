@@ -149,7 +149,7 @@ mod tests {
     const MATURE: Duration = Duration::from_secs(3);
 
     fn report(cluster: &mut TestCluster, fault: Option<SystemFault>) {
-        let system = cluster.nodes[0].config().systems[0].name.clone();
+        let system = cluster[0].config().systems[0].name.clone();
         cluster.feed(0, NodeInput::Serves { system, fault });
         cluster.run(MS(200));
     }
@@ -165,11 +165,11 @@ mod tests {
 
             report(&mut cluster, Some(SystemFault { problem: "no handler".into(), may_recur }));
             assert_eq!(cluster.holders(), [1]);
-            let status = cluster.nodes[0].status(cluster.now);
+            let status = cluster[0].status(cluster.now);
             assert_eq!(status.items[0].unusable.as_ref().expect("it says why").why, "no handler");
 
             // A new config does not end it.
-            let config = cluster.nodes[0].config().clone();
+            let config = cluster[0].config().clone();
             cluster.adopt(0, config);
             cluster.run(MATURE * 2);
             assert_eq!(cluster.holders(), [1]);

@@ -351,7 +351,7 @@ fn a_stray_goes_while_its_holder_keeps_the_item() {
     cluster.ask(0, drain(true));
     cluster.run(MS(5_000));
     let [holder] = cluster.holders()[..] else { panic!("{:?}", cluster.holders()) };
-    let LowerLayers { cx, members, .. } = &mut cluster.nodes[holder].parts.base;
+    let LowerLayers { cx, members, .. } = &mut cluster[holder].parts.base;
     cx.voters_hash ^= 1;
     cx.others().for_each(|peer| members.forget_config(peer));
     cluster.run(MS(2_000));
@@ -534,12 +534,12 @@ fn a_server_that_was_drained_while_it_was_down_takes_nothing_when_it_starts() {
 
     cluster.cut_off(&[home]);
     cluster.run(MS(5000));
-    let server = cluster.nodes[home].config().my().id.clone();
+    let server = cluster[home].config().my().id.clone();
     cluster.ask((home + 1) % 3, Command::Drain { server });
     cluster.run(MS(5000));
 
     // Without streams, the first state does not arrive.
-    cluster.network.drops_streams = true;
+    cluster.tap.drops_streams = true;
     cluster.restore(home);
     cluster.reconnect(home);
     cluster.events.clear();
@@ -561,10 +561,10 @@ fn a_drain_works_between_two_servers_that_hear_each_other_only_through_a_third()
     cluster.cut_link(0, 1);
     cluster.run(MS(5000));
     assert_eq!(cluster.holders(), [holder]);
-    let seen_by_standby = cluster.nodes[1 - holder].status(cluster.now);
+    let seen_by_standby = cluster[1 - holder].status(cluster.now);
     assert_eq!(seen_by_standby.level(), crate::report::status::HealthLevel::Warning);
 
-    let server = cluster.nodes[holder].config().my().id.clone();
+    let server = cluster[holder].config().my().id.clone();
     cluster.ask(holder, Command::Drain { server });
     for _ in 0..100 {
         cluster.run(MS(50));

@@ -228,7 +228,7 @@ mod tests {
             cluster.run(Duration::from_secs(15));
             assert_eq!(cluster.holders(), [0]);
             if left {
-                cluster.nodes[0].set_commands_left();
+                cluster[0].set_commands_left();
             }
             let since = cluster.now;
             cluster.ask(0, Command::Drain { server: "a".to_owned() });

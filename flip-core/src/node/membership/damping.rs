@@ -122,9 +122,9 @@ mod tests {
         let mut cluster = TestCluster::fixed_config("abc", |config| config.timing.mature = MS(120_000));
         cluster.run(MS(10_000));
         let now = cluster.now;
-        cluster.nodes[2].parts.base.members.note_flap(2, 1, now);
+        cluster[2].parts.base.members.note_flap(2, 1, now);
         cluster.run(MS(30_000));
-        for node in cluster.nodes.iter() {
+        for node in cluster.nodes() {
             let LowerLayers { cx, members, .. } = &node.parts.base;
             assert!(members.hold_down_end(cx, 2, cluster.now) > cluster.now, "{}", cx.config.my().id);
         }
@@ -137,7 +137,7 @@ mod tests {
         let mut cluster = TestCluster::fixed_config("abc", |config| config.timing.mature = MS(3_000));
         cluster.run(MS(3_000));
         let now = cluster.now;
-        let mut nodes = cluster.nodes.iter_mut();
+        let mut nodes = cluster.nodes_mut();
         let (informed, witness) = (nodes.next().expect("a"), nodes.next().expect("b"));
         let wait = |node: &Node, now| {
             node.parts

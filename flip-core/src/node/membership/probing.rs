@@ -207,13 +207,13 @@ mod tests {
         let ids: String = ('A'..='Z').chain('a'..='z').collect();
         let mut cluster = TestCluster::fixed_config(&ids, |config| config.systems[0].items[0].checks.clear());
         let greetings_after_change = |cluster: &mut TestCluster| {
-            let base = &mut cluster.nodes[0].parts.base;
-            base.cx.now = cluster.now;
+            let (now, base) = (cluster.now, &mut cluster[0].parts.base);
+            base.cx.now = now;
             let before = base.cx.channel.sent.0;
             base.members.schedule_discovery(&mut base.cx);
             cluster.cut_off(&[0]);
             cluster.run(MS(1));
-            cluster.nodes[0].parts.base.cx.channel.sent.0 - before
+            cluster[0].parts.base.cx.channel.sent.0 - before
         };
         cluster.restore(0);
         assert!(greetings_after_change(&mut cluster) >= 32);

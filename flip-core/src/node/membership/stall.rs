@@ -161,10 +161,10 @@ mod tests {
             cluster.restore(node);
             cluster.feed(node, NodeInput::Timeout);
         }
-        cluster.run(cluster.nodes[0].parts.base.cx.startup_grace() - MS(50));
+        cluster.run(cluster[0].parts.base.cx.startup_grace() - MS(50));
         let now = cluster.now;
         for node in 0..2 {
-            let node = &mut cluster.nodes[node];
+            let node = &mut cluster[node];
             node.parts.base.cx.now = now;
             node.parts.base.members.open_case(&mut node.parts.base.cx, 2, CaseCause::Ballot);
         }

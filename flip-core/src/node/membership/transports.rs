@@ -266,8 +266,8 @@ mod tests {
         };
         assert_eq!(hints(&cluster, 0), [path("a", "b")]);
         assert_eq!(hints(&cluster, 1), [path("b", "a")]);
-        let name = cluster.nodes[0].config().systems[0].items[0].name.clone();
-        let waits = cluster.nodes[0].explain(&name, cluster.now).unwrap().waits;
+        let name = cluster[0].config().systems[0].items[0].name.clone();
+        let waits = cluster[0].explain(&name, cluster.now).unwrap().waits;
         let expected =
             |wait: &WaitReason| matches!(wait, WaitReason::Case { heard_by, .. } if heard_by[..] == ["c"]);
         assert!(waits.iter().any(expected), "{waits:?}");
@@ -291,7 +291,7 @@ mod tests {
         let command = crate::io::Command::Drain { server: "a".into() };
         cluster.ask(0, command);
         cluster.run(MS(10_000));
-        let base = &cluster.nodes[1].parts.base;
+        let base = &cluster[1].parts.base;
         assert!(base.gossip.is_drained(&base.cx, 0));
     }
 
@@ -302,7 +302,7 @@ mod tests {
         let mut cluster =
             TestCluster::fixed_config("abc", |config| config.systems[0].items[0].checks.clear());
         cluster.run(MS(20_000));
-        let to = cluster.nodes[0].parts.base.cx.addr_of(1);
+        let to = cluster[0].parts.base.cx.addr_of(1);
         let fail = |cluster: &mut TestCluster| {
             (0..3).for_each(|_| cluster.feed(0, NodeInput::StreamFailed { to, fault: StreamFault::Stuck }));
         };
@@ -331,21 +331,21 @@ mod tests {
     fn streams_that_fail_with_the_network_blame_no_firewall() {
         let mut cluster =
             TestCluster::fixed_config("abc", |config| config.systems[0].items[0].checks.clear());
-        cluster.network.drops_streams = true;
+        cluster.tap.drops_streams = true;
         cluster.run(MS(20_000));
-        let to = cluster.nodes[0].parts.base.cx.addr_of(1);
+        let to = cluster[0].parts.base.cx.addr_of(1);
         let fail = |cluster: &mut TestCluster| {
             let fault = StreamFault::Unreachable("no route to host".to_owned());
             cluster.feed(0, NodeInput::StreamFailed { to, fault });
         };
         let blocked = |cluster: &TestCluster| {
-            let base = &cluster.nodes[0].parts.base;
+            let base = &cluster[0].parts.base;
             assert!(base.members.is_up_and_responsive(1));
             base.members.blocked_transport(&base.cx, 1)
         };
         cluster.cut_off(&[0]);
         cluster.run(MS(10_000));
-        assert!(!cluster.nodes[0].parts.base.members.is_up_and_responsive(1));
+        assert!(!cluster[0].parts.base.members.is_up_and_responsive(1));
         (0..3).for_each(|_| fail(&mut cluster));
         cluster.reconnect(0);
         cluster.run(MS(2_000));
@@ -362,9 +362,9 @@ mod tests {
         let ids: String = ('a'..='z').collect();
         let mut cluster = TestCluster::fixed_config(&ids, |config| config.systems[0].items[0].checks.clear());
         cluster.run(MS(10_000));
-        let base = &mut cluster.nodes[0].parts.base;
-        base.members.last_stall = Some(cluster.now + MS(1));
-        base.cx.now = cluster.now + 2 * limits::STALL_RECOVERY_PERIOD;
+        let (now, base) = (cluster.now, &mut cluster[0].parts.base);
+        base.members.last_stall = Some(now + MS(1));
+        base.cx.now = now + 2 * limits::STALL_RECOVERY_PERIOD;
         base.members.open_case(&mut base.cx, 1, crate::base::event::CaseCause::ProbeFailed);
         base.members.probe_transports(&mut base.cx);
         assert_eq!(Vec::from_iter(base.cx.channel.transports.keys()), [&1]);

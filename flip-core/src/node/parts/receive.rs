@@ -198,8 +198,11 @@ impl NodeParts {
             gossip.retry_state_request(cx, members, server);
             // The server may have refused the facts of this node and of its scripts. The periodic
             // comparison of state hashes would take long to repair that loss.
-            gossip.send_facts(cx, server);
             gossip.send_script_facts(cx, server, cx.config.me);
+            // One that is not up yet gets the facts when it comes up.
+            if members.view.is_up(server) {
+                gossip.send_facts(cx, server);
+            }
         }
     }
 

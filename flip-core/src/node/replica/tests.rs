@@ -22,10 +22,9 @@ use crate::catalog::{self, Catalog, CatalogKey, CatalogRecord, Edit, LamportStam
 use crate::config::{self, ConfigOverrides, ConfigSource, JoinConfig};
 use crate::io::Command;
 use crate::rules::join::{JoinStep, Joiner};
+use crate::sim::SimProtocol;
 use crate::testing;
-use crate::testing::cluster::{
-    Disk, MS, SECOND, TestCluster, TestProtocol, daemon_file, daemon_files, host_ip,
-};
+use crate::testing::cluster::{Disk, KEY, MS, SECOND, TestCluster, daemon_file, daemon_files, host_ip};
 use crate::wire::message::{CatalogExchange, Message, decode_all};
 
 /// Returns the config file of one of three servers, with this version and these items.
@@ -35,18 +34,18 @@ fn file(id: &str, version: u64, items: &str) -> String {
 
 /// Like [`TestCluster::daemons`], but the voters change as in 0.1.0.
 fn legacy(seed: u64, servers: &str) -> TestCluster {
-    TestCluster::with_protocol(seed, TestProtocol::Legacy, daemon_files(servers, r#""x", "y""#))
+    TestCluster::with_protocol(seed, SimProtocol::Legacy, daemon_files(servers, r#""x", "y""#))
 }
 
 impl TestCluster {
     fn items(&self, at: usize) -> Vec<String> {
-        let items = self.node(at).config().systems[0].items.iter().filter(|item| !item.retired);
+        let items = self[at].config().systems[0].items.iter().filter(|item| !item.retired);
         items.map(|item| item.name.clone()).collect()
     }
 
     fn is_one(&self) -> bool {
-        let digest = |at| self.node(at).catalog().expect("it has one").digest();
-        let content = |at: usize| self.node(at).config().content_hash();
+        let digest = |at| self[at].catalog().expect("it has one").digest();
+        let content = |at: usize| self[at].config().content_hash();
         digest(0) == digest(1)
             && digest(1) == digest(2)
             && content(0) == content(1)
@@ -71,7 +70,7 @@ impl TestCluster {
 
     /// Returns the items that a server holds.
     fn held(&self, at: usize) -> Vec<String> {
-        let node = self.node(at);
+        let node = &self[at];
         let items = node.config().systems[0].items.iter().enumerate();
         let is_here = |item: usize| node.item_state(ItemRef { system: 0, item }) == ItemState::Active;
         items.filter(|(item, _)| is_here(*item)).map(|(_, spec)| spec.name.clone()).collect()
@@ -123,7 +122,7 @@ fn an_edit_is_everywhere_and_survives_the_power_cut_of_all() {
     assert!(cluster.is_one());
     // Removals are forgotten once all servers know them.
     cluster.run(SECOND * 8);
-    assert_eq!(cluster.node(0).catalog().map(catalog::Catalog::tombstones), Some(0));
+    assert_eq!(cluster[0].catalog().map(catalog::Catalog::tombstones), Some(0));
     for at in 0..3 {
         assert_eq!(cluster.items(at), ["y", "z", "r"], "n{at}: what hides an item of the file is not");
     }
@@ -203,7 +202,7 @@ fn servers_that_were_given_up_together_hold_nothing_when_they_are_back() {
         assert_eq!(cluster.held(0), ["x", "y"]);
         for at in [1, 2] {
             if disks == "new" {
-                cluster.hosts[at].disk = Disk::default();
+                cluster.machines[at].disk = Disk::EMPTY;
             }
             cluster.start(at);
         }
@@ -223,7 +222,7 @@ fn servers_that_were_given_up_together_hold_nothing_when_they_are_back() {
             .answer(0, r#"[{"set_server": {"id": "b", "value": {"ip": "10.0.0.2", "systems": ["job"]}}}]"#)
             .expect("acknowledged");
         cluster.run(SECOND * 20);
-        assert!(!cluster.node(1).parts.base.members.is_removed(), "{disks} disks");
+        assert!(!cluster[1].parts.base.members.is_removed(), "{disks} disks");
         assert_eq!(cluster.servers(0), ["a", "b"], "{disks} disks");
         assert_eq!(cluster.servers(1), ["a", "b"], "{disks} disks");
     }
@@ -235,7 +234,7 @@ fn a_server_that_lost_its_disk_accepts_forced_edits() {
     cluster.run(SECOND * 3);
     cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
     (0..3).for_each(|at| cluster.power_off(at));
-    cluster.hosts[2].disk = Disk::default();
+    cluster.machines[2].disk = Disk::EMPTY;
     cluster.start(2);
     cluster.run(SECOND * 5);
     let set = r#"[{"set_item": {"system": "job", "value": "w"}}]"#;
@@ -258,14 +257,14 @@ fn a_full_disk_refuses_edits_and_changes_nothing() {
     let mut cluster = TestCluster::daemons(3, "abc");
     cluster.run(SECOND);
     cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("room");
-    cluster.hosts[0].disk.is_full = true;
+    cluster.set_disk_full(0, true);
     let why = cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "q"}}]"#).expect_err("no room");
     assert!(why.contains("no space left"), "{why}");
     assert_eq!(cluster.items(0), ["x", "y", "z"]);
     let hints = cluster.hints(0);
     assert!(hints.iter().any(|hint| hint.contains("no space left")), "{hints:?}");
     cluster.answer(1, r#"[{"set_item": {"system": "job", "value": "p"}}]"#).expect("two of three have room");
-    cluster.hosts[0].disk.is_full = false;
+    cluster.set_disk_full(0, false);
     cluster.run(SECOND * 6);
     assert_eq!(cluster.items(0), ["x", "y", "z", "p"]);
     assert!(cluster.is_one());
@@ -277,16 +276,16 @@ fn the_status_recovers_from_a_full_disk_without_another_edit() {
     cluster.run(SECOND);
     cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("room");
     let refuses_edits = |cluster: &TestCluster| {
-        let status = cluster.node(0).status(cluster.now);
+        let status = cluster[0].status(cluster.now);
         status.catalog.expect("it has a catalog").refuses.is_some()
     };
 
-    cluster.hosts[0].disk.is_full = true;
+    cluster.set_disk_full(0, true);
     cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "q"}}]"#).expect_err("no room");
     cluster.run(SECOND * 3);
     assert!(refuses_edits(&cluster));
 
-    cluster.hosts[0].disk.is_full = false;
+    cluster.set_disk_full(0, false);
     cluster.run(SECOND * 2);
     assert!(!refuses_edits(&cluster));
     assert_eq!(cluster.items(0), ["x", "y", "z"]);
@@ -323,7 +322,7 @@ fn the_higher_file_counts_everywhere_and_equal_ones_are_named() {
     for at in 0..3 {
         let hints = cluster.hints(at);
         assert!(hints.iter().any(|hint| hint.contains("same version (2) differ")), "n{at}: {hints:?}");
-        assert!(cluster.node(at).catalog_conflicts() > 0);
+        assert!(cluster[at].catalog_conflicts() > 0);
         let there =
             ["on b, add item job/w; remove item job/v", "on a and c, add item job/v; remove item job/w"];
         let would = there[usize::from(at == 1)];
@@ -408,7 +407,7 @@ fn votes_change_one_at_a_time() {
     let other = cluster.edit(1, &vote("e", true));
     cluster.run(SECOND * 2);
     assert!(cluster.responses[&one].is_ok() && cluster.responses[&other].is_ok(), "{:?}", cluster.responses);
-    let voters = |cluster: &TestCluster| [0, 1, 2].map(|at| cluster.node(at).config().voters.len());
+    let voters = |cluster: &TestCluster| [0, 1, 2].map(|at| cluster[at].config().voters.len());
     assert_eq!(voters(&cluster), [5; 3]);
     cluster.answer(2, &vote("d", false)).expect("all work with the change before");
     cluster.answer(1, &vote("e", false)).expect("all work with the change before");
@@ -438,7 +437,7 @@ fn what_was_acknowledged_is_never_lost() {
     let seeds = testing::seeds(25);
     for seed in 0..seeds {
         let mut cluster = TestCluster::daemons(100 + seed, "abc");
-        cluster.network.loss = *[0.0, 0.1, 0.3].choose(&mut cluster.rng).expect("one");
+        cluster.network.loss_percent = *[0, 10, 30].choose(&mut cluster.rng).expect("one");
         cluster.run(SECOND);
         // For each item, the last requester and whether the item must exist. An item is changed
         // again only after the answer to its last change.
@@ -448,7 +447,7 @@ fn what_was_acknowledged_is_never_lost() {
             match cluster.rng.random_range(0..12) {
                 0 => cluster.power_off(at),
                 1 | 2 => cluster.start(at),
-                3 => cluster.hosts[at].disk.is_full ^= true,
+                3 => cluster.set_disk_full(at, !cluster.machines[at].is_disk_full()),
                 4 if cluster.rng.random_bool(0.1) => {
                     (0..3).for_each(|at| cluster.power_off(at));
                     (0..3).for_each(|at| cluster.start(at));
@@ -464,7 +463,7 @@ fn what_was_acknowledged_is_never_lost() {
                     // Its disk is replaced while the others have everything that it had.
                     if cluster.rng.random_bool(0.3) && cluster.running().count() == 3 && cluster.is_one() {
                         cluster.power_off(at);
-                        cluster.hosts[at].disk = Disk::default();
+                        cluster.machines[at].disk = Disk::EMPTY;
                         cluster.start(at);
                     }
                     if let Some(name) = known.choose(&mut cluster.rng)
@@ -487,8 +486,8 @@ fn what_was_acknowledged_is_never_lost() {
             let pause = Duration::from_millis(cluster.rng.random_range(0..300));
             cluster.run(pause);
         }
-        cluster.network.loss = 0.0;
-        cluster.hosts.iter_mut().for_each(|host| host.disk.is_full = false);
+        cluster.network.loss_percent = 0;
+        (0..cluster.hosts.len()).for_each(|at| cluster.set_disk_full(at, false));
         (0..3).for_each(|at| cluster.start(at));
         cluster.run(SECOND * 8);
         if seed % 2 == 0 {
@@ -501,7 +500,7 @@ fn what_was_acknowledged_is_never_lost() {
                 acknowledged += 1;
                 for at in 0..3 {
                     let key = CatalogKey::Item("job".into(), name.clone());
-                    let there = cluster.node(at).catalog().and_then(|catalog| catalog.value(&key)).is_some();
+                    let there = cluster[at].catalog().and_then(|catalog| catalog.value(&key)).is_some();
                     assert_eq!(there, *set, "seed {seed}: {name} at n{at}: {:?}", cluster.responses[asker]);
                     assert_eq!(cluster.items(at).contains(name), *set, "seed {seed}: {name} runs at n{at}");
                 }
@@ -515,8 +514,11 @@ fn what_was_acknowledged_is_never_lost() {
 /// Returns the settings of a server that joins, and the text of its file.
 fn joining(id: &str, bind: &str, rest: &str) -> (JoinConfig, String) {
     let text = format!(r#"{{"id": "{id}", "bind": "{bind}"{rest}}}"#);
-    let joining =
-        config::load_join_config(&ConfigSource { file: "join", text: &text }, &ConfigOverrides::default());
+    let joining = config::load_join_config_with_key(
+        &ConfigSource { file: "join", text: &text },
+        &ConfigOverrides::default(),
+        &KEY,
+    );
     (joining.expect("no errors"), text)
 }
 
@@ -571,7 +573,7 @@ fn an_old_disk_brings_back_nothing() {
             cluster.answer(0, edit).expect("acknowledged");
         }
         cluster.run(SECOND * 3);
-        let old = cluster.hosts[2].disk.clone();
+        let old = cluster.machines[2].disk.clone();
         for edit in [
             r#"[{"remove_item": {"system": "job", "item": "z"}}, {"remove_item": {"system": "job", "item": "x"}}]"#,
             r#"[{"remove_server": {"id": "d"}}]"#,
@@ -582,7 +584,7 @@ fn an_old_disk_brings_back_nothing() {
         // All of them know the removals, and forget them.
         cluster.run(SECOND * 10);
         cluster.power_off(2);
-        cluster.hosts[2].disk = old;
+        cluster.machines[2].disk = old;
         if alone {
             (0..2).for_each(|at| cluster.power_off(at));
         }
@@ -628,6 +630,7 @@ fn the_removal_of_the_last_other_server_is_answered() {
 fn two_servers_may_make_the_same_edit_concurrently() {
     for (second, succeed) in [("b", 2), ("c", 1)] {
         let mut cluster = TestCluster::daemons(19, "abc");
+        cluster.pace = Some(MS(1)..=MS(1));
         cluster.run(SECOND * 11);
         let edit = |prefer: &str| {
             format!(
@@ -646,7 +649,7 @@ fn two_servers_may_make_the_same_edit_concurrently() {
 #[test]
 fn every_page_of_a_large_catalog_can_be_read() {
     let mut cluster = TestCluster::daemons(14, "abc");
-    let replica = &mut cluster.nodes[0].parts.replica.replica;
+    let replica = &mut cluster[0].parts.replica.replica;
     for n in 0..60_000_u64 {
         let stamp = LamportStamp { count: n + 1, writer: 1 };
         let record =

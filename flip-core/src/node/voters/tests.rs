@@ -34,7 +34,7 @@ fn wait_for_seats(cluster: &mut TestCluster, voters: &str) -> VoterSet {
 /// Restarts a server with another disk, and waits until that disk has its seat.
 fn replace_disk(cluster: &mut TestCluster, at: usize, disk: Disk) -> VoterSet {
     cluster.power_off(at);
-    cluster.hosts[at].disk = disk;
+    cluster.machines[at].disk = disk;
     cluster.start(at);
     wait_for_seats(cluster, "abc")
 }
@@ -101,7 +101,7 @@ fn a_restart_of_all_keeps_the_set_and_raises_the_token() {
 #[test]
 fn a_lost_disk_is_reseated() {
     let (mut cluster, before) = founded("abc");
-    let after = replace_disk(&mut cluster, 2, Disk::default());
+    let after = replace_disk(&mut cluster, 2, Disk::EMPTY);
 
     assert_ne!(disk_of(&after, "c"), disk_of(&before, "c"));
     assert!(after.founding == before.founding && after.number > before.number);
@@ -111,9 +111,9 @@ fn a_lost_disk_is_reseated() {
 #[test]
 fn a_snapshot_gets_a_new_disk_id() {
     let (mut cluster, before) = founded("abc");
-    let snapshot = cluster.hosts[1].disk.clone();
+    let snapshot = cluster.machines[1].disk.clone();
     // b votes in this change, which its snapshot does not know.
-    replace_disk(&mut cluster, 2, Disk::default());
+    replace_disk(&mut cluster, 2, Disk::EMPTY);
     cluster.run(SECOND);
 
     let after = replace_disk(&mut cluster, 1, snapshot);
@@ -138,7 +138,7 @@ fn a_voter_that_leaves_hands_its_seat_over() {
     let options = MemberOptions::by_address(3);
     let mut cluster = TestCluster::members(1, &options);
     let joiner = cluster.add_member(&options);
-    cluster.declare_singleton(joiner);
+    cluster.wait_for_declaration(joiner);
     wait_for_seats(&mut cluster, "abc");
 
     cluster.stop(0);

@@ -12,7 +12,7 @@ fn ring(node: &Node) -> &KeyRing {
 fn keys_rotate_under_load_without_a_gap() {
     let mut lan = lan_of("abcde");
     let (old, new) = (key_id(&testing::config("a", "a").key), key_id(&NEW));
-    let recorded = lan.network.record.last().expect("some").clone();
+    let recorded = lan.tap.record.last().expect("some").clone();
     let answer = lan.command(0, Command::KeyAdd { key: NEW.clone() });
     assert_eq!(answer, Ok(format!("key {new:02x} added on all servers that are up")));
     assert!(lan.command(1, Command::KeyRemove { id: old }).is_err(), "it is in use");
@@ -23,12 +23,12 @@ fn keys_rotate_under_load_without_a_gap() {
     assert!(lan.command(2, Command::KeyRemove { id: old }).is_ok());
     lan.run(20 * SECOND);
     assert_eq!((lan.unopened(), lan.verdicts()), (0, 0));
-    for (n, node) in lan.nodes.iter().enumerate() {
+    for (n, node) in lan.nodes().enumerate() {
         assert_eq!(ring(node).ids().collect::<Vec<_>>(), [new]);
         let status = node.status(lan.now).keys;
         assert!(status.len() == 1 && status[0].in_use && status[0].servers.len() == 5, "{n}: {status:?}");
     }
-    assert!(lan.network.record.last().expect("some").data[1] == new);
+    assert!(lan.tap.record.last().expect("some").data[1] == new);
     let n = (0..5).find(|n| lan.addr(*n) == recorded.to).expect("a node");
     lan.receive(n, &recorded);
     assert_eq!(lan.count(n, Refusal::Cluster), 1, "the old key is dead");
@@ -36,7 +36,7 @@ fn keys_rotate_under_load_without_a_gap() {
     lan.restore_as(3, 33);
     lan.handle(3, NodeInput::Timeout);
     lan.run(3 * SECOND);
-    assert!(lan.nodes[0].view().get(3).generation == 33 && lan.verdicts() == 0);
+    assert!(lan[0].view().get(3).generation == 33 && lan.verdicts() == 0);
 }
 
 /// The same if packets overtake each other and each step follows the last one at once. No server
@@ -47,7 +47,7 @@ fn keys_rotate_however_packets_are_ordered() {
     for seed in 0..3 {
         let mut lan = lan_of("abcde");
         lan.rng = StdRng::seed_from_u64(seed);
-        lan.latency = Some(MILLI..MAX_DELAY);
+        lan.pace = Some(MILLI..=MAX_DELAY);
         let mut last = key_id(&testing::config("a", "a").key);
         for round in 0..3u8 {
             let key = ClusterKey([100 + round; 32]);
@@ -60,7 +60,7 @@ fn keys_rotate_however_packets_are_ordered() {
         }
         lan.run(20 * SECOND);
         assert_eq!((lan.unopened(), lan.verdicts()), (0, 0), "seed {seed}");
-        assert!(lan.nodes.iter().all(|node| ring(node).ids().collect::<Vec<_>>() == [last]));
+        assert!(lan.nodes().all(|node| ring(node).ids().collect::<Vec<_>>() == [last]));
     }
 }
 
@@ -71,7 +71,7 @@ fn a_returning_server_learns_the_keys() {
     let new = key_id(&NEW);
     lan.cut_off(&[4]);
     lan.run(5 * SECOND);
-    assert!(!lan.nodes[0].view().is_up(4));
+    assert!(!lan[0].view().is_up(4));
     let answer = lan.command(0, Command::KeyAdd { key: NEW.clone() }).expect("added");
     assert!(
         answer.ends_with(
@@ -85,8 +85,8 @@ fn a_returning_server_learns_the_keys() {
     lan.heal();
     lan.run(10 * SECOND);
     assert!(lan.all_up());
-    assert_eq!(ring(&lan.nodes[4]), ring(&lan.nodes[0]));
-    assert_eq!(ring(&lan.nodes[4]).active(), new);
+    assert_eq!(ring(&lan[4]), ring(&lan[0]));
+    assert_eq!(ring(&lan[4]).active(), new);
 }
 
 /// The key was written into the config of a cluster that had none, and the daemons were restarted.
@@ -98,7 +98,7 @@ fn a_key_that_is_not_in_use_yet_is_reported() {
     lan.add_node(Config { key: none.clone(), ..config.clone() });
     lan.command(0, Command::KeyAdd { key: NEW.clone() }).expect("added");
     let restarted = lan.add_host(Config { key: NEW.clone(), ..config });
-    lan.hosts[restarted].disk = lan.hosts[0].disk.clone();
+    lan.machines[restarted].disk = lan.machines[0].disk.clone();
     lan.restore(restarted);
     let expected = format!(
         "a key is configured but not in use yet, so any host can join the cluster. Run \
@@ -139,10 +139,10 @@ fn a_server_that_missed_a_key_rotation_is_let_in_by_a_command() {
     let again = lan.command(0, Command::KeyAddOwn).expect_err("it is there");
     assert!(again.contains("copy this server's key file to it and restart flip there"), "{again}");
     lan.run(5 * SECOND);
-    assert!(lan.nodes[2].has_quorum());
+    assert!(lan[2].has_quorum());
     lan.command(1, Command::KeyRemove { id: old }).expect("c has the new key by now");
     lan.run(15 * SECOND);
-    assert!(lan.nodes[2].has_quorum());
+    assert!(lan[2].has_quorum());
 }
 
 /// No key is used before all servers that are up have it. The error names those that did not
@@ -156,8 +156,8 @@ fn a_key_that_somebody_lacks_is_not_used() {
     assert!(error.contains("but c did not confirm the change"), "{error}");
     let error = lan.command(0, Command::KeyUse { id: key_id(&NEW) }).expect_err("c cannot confirm");
     assert!(error.starts_with("nothing was changed: c did not confirm"), "{error}");
-    assert!(lan.nodes.iter().all(|node| ring(node).active() != key_id(&NEW)));
-    assert_eq!(ring(&lan.nodes[2]), ring(&lan.nodes[0]), "c learned it from the others");
+    assert!(lan.nodes().all(|node| ring(node).active() != key_id(&NEW)));
+    assert_eq!(ring(&lan[2]), ring(&lan[0]), "c learned it from the others");
     lan.heal();
     assert!(lan.command(2, Command::KeyUse { id: key_id(&NEW) }).is_ok());
 }

@@ -13,7 +13,7 @@ const fn ip(last: u8) -> IpAddr {
 /// Returns a network without nodes, in which these names resolve.
 fn lan_with_dns(known: &[(&str, u8)]) -> TestCluster {
     let mut lan = empty_lan();
-    lan.network.dns = known.iter().map(|(name, last)| ((*name).to_owned(), vec![ip(*last)])).collect();
+    lan.dns.names = known.iter().map(|(name, last)| ((*name).to_owned(), vec![ip(*last)])).collect();
     lan
 }
 
@@ -31,7 +31,7 @@ fn named(ids: &str, me: &str, own: u8, known: &str) -> Config {
 }
 
 fn sees_all(lan: &TestCluster) -> bool {
-    lan.nodes.iter().all(|node| node.view().all_up() && node.has_quorum())
+    lan.nodes().all(|node| node.view().all_up() && node.has_quorum())
 }
 
 #[test]
@@ -42,16 +42,16 @@ fn servers_find_each_other_by_name_and_then_ask_no_more() {
     }
     lan.run(5 * SECOND);
     assert!(sees_all(&lan), "{:?}", lan.events);
-    assert!(lan.nodes.iter().all(|node| node.status(lan.now).hints.is_empty()));
-    let asked = lan.network.lookups.len();
+    assert!(lan.nodes().all(|node| node.status(lan.now).hints.is_empty()));
+    let asked = lan.effects.lookups.len();
     assert!(
         (3..=6).contains(&asked),
         "each node asks for two names, unless it was found first: {:?}",
-        lan.network.lookups
+        lan.effects.lookups
     );
     lan.run(60 * SECOND);
-    assert_eq!(lan.network.lookups.len(), asked, "all is well");
-    assert!(lan.network.record.iter().all(|packet| !packet.to.ip().is_unspecified()));
+    assert_eq!(lan.effects.lookups.len(), asked, "all is well");
+    assert!(lan.tap.record.iter().all(|packet| !packet.to.ip().is_unspecified()));
 }
 
 /// With `quorum: 1`, and with `isolated: take`, a server takes the items of one that is silent. A
@@ -66,24 +66,20 @@ fn nobody_takes_items_alone_because_a_name_was_not_found() {
         config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = IsolationPolicy::Take);
         lan.add_node(config);
         lan.run(90 * SECOND);
-        let status = lan.nodes[0].status(lan.now);
+        let status = lan[0].status(lan.now);
         assert!(status.items.iter().all(|item| item.holders.is_empty()), "{:?}", status.items);
-        assert!(
-            lan.network.record.is_empty() && lan.verdicts() == 0,
-            "there is nobody to ask: {:?}",
-            lan.events
-        );
+        assert!(lan.tap.record.is_empty() && lan.verdicts() == 0, "there is nobody to ask: {:?}", lan.events);
         let hint = "cannot resolve b.net (server b): Name or service not known; until the name resolves, \
                     this server cannot take over items without a quorum";
         assert!(status.hints.iter().any(|shown| shown.starts_with(hint)), "{:?}", status.hints);
         let pauses: Vec<_> =
-            lan.network.lookups.windows(2).map(|two| two[1].0.since(two[0].0).as_secs()).collect();
+            lan.effects.lookups.windows(2).map(|two| two[1].0.since(two[0].0).as_secs()).collect();
         assert!(pauses.is_sorted() && pauses.len() < 9 && pauses.last() > Some(&20), "{pauses:?}");
 
         // The name resolves to a host that does not answer: that is silence.
-        lan.network.dns.insert("b.net".into(), vec![ip(2)]);
+        lan.dns.names.insert("b.net".into(), vec![ip(2)]);
         lan.run(90 * SECOND);
-        let status = lan.nodes[0].status(lan.now);
+        let status = lan[0].status(lan.now);
         assert!(status.items.iter().all(|item| !item.holders.is_empty()), "{:?}", status.items);
     }
 }
@@ -99,7 +95,7 @@ fn a_majority_continues_without_a_server_that_nobody_finds() {
         lan.add_node(config);
     }
     lan.run(10 * SECOND);
-    let status = lan.nodes[0].status(lan.now);
+    let status = lan[0].status(lan.now);
     assert!(status.items.iter().all(|item| !item.holders.is_empty()), "{:?}", status.items);
 }
 
@@ -111,8 +107,8 @@ fn the_last_answers_do_while_the_resolver_is_down() {
         lan.add_node(named("abc", id, own, known));
     }
     lan.run(5 * SECOND);
-    assert!(sees_all(&lan) && !lan.network.lookups.is_empty());
-    assert!(lan.nodes.iter().all(|node| node.status(lan.now).hints.is_empty()), "nothing is wrong now");
+    assert!(sees_all(&lan) && !lan.effects.lookups.is_empty());
+    assert!(lan.nodes().all(|node| node.status(lan.now).hints.is_empty()), "nothing is wrong now");
 }
 
 /// A machine is rebuilt with another address, and knows none of the others. They ask again, and
@@ -125,17 +121,17 @@ fn a_server_that_moves_is_found_by_its_name() {
     }
     lan.run(5 * SECOND);
     lan.power_off(2);
-    lan.network.dns.insert("c.net".into(), vec![ip(9)]);
+    lan.dns.names.insert("c.net".into(), vec![ip(9)]);
     lan.run(10 * SECOND);
-    let address = |lan: &TestCluster| lan.nodes[0].status(lan.now).members[2].address.clone();
+    let address = |lan: &TestCluster| lan[0].status(lan.now).members[2].address.clone();
     assert_eq!(address(&lan), "10.0.0.9:2200");
     // It finds nobody by itself.
-    lan.network.dns.clear();
-    lan.hosts[2].config = Arc::new(named("abc", "c", 9, ""));
+    lan.dns.names.clear();
+    lan.hosts[2].config = Some(named("abc", "c", 9, ""));
     lan.start(2);
     lan.run(10 * SECOND);
     assert!(sees_all(&lan), "{:?}", lan.events);
-    assert!(lan.nodes.iter().all(|node| node.config().servers[2].host.is_some()), "the name stays");
+    assert!(lan.nodes().all(|node| node.config().servers[2].host.is_some()), "the name stays");
 }
 
 /// One greeting is enough to find a server. Its name, which is found later, changes nothing.
@@ -145,11 +141,11 @@ fn a_server_that_speaks_first_needs_no_name() {
     lan.add_node(named("ab", "a", 1, ""));
     lan.add_node(named("ab", "b", 2, "a.net 10.0.0.1"));
     lan.run(5 * SECOND);
-    assert!(sees_all(&lan) && !lan.nodes[0].config().servers[1].is_resolved());
+    assert!(sees_all(&lan) && !lan[0].config().servers[1].is_resolved());
     let found = |name: &str, last| NodeInput::LookedUp { name: name.to_owned(), result: Ok(vec![ip(last)]) };
     lan.handle(0, found("b.net", 2));
-    assert!(lan.nodes[0].config().servers[1].is_resolved());
+    assert!(lan[0].config().servers[1].is_resolved());
     lan.run(20 * SECOND);
     assert!(sees_all(&lan) && lan.verdicts() == 0, "{:?}", lan.events);
-    assert!(lan.nodes.iter().all(|node| node.status(lan.now).hints.is_empty()));
+    assert!(lan.nodes().all(|node| node.status(lan.now).hints.is_empty()));
 }

@@ -32,7 +32,7 @@ fn lan(networks: u8) -> TestCluster {
 impl TestCluster {
     /// Loses this share of the datagrams from one node to another one in a network.
     fn lose(&mut self, from: usize, to: usize, network: u8, share: f64) {
-        self.network.link_loss.insert((at(from, network), at(to, network)), share);
+        self.tap.link_loss.insert((at(from, network), at(to, network)), share);
     }
 
     /// Loses this share of all datagrams in a network.
@@ -45,9 +45,9 @@ impl TestCluster {
 
     /// Returns how many datagrams are sent in a while.
     fn traffic(&mut self, span: Duration) -> usize {
-        let before = self.network.record.len();
+        let before = self.tap.record.len();
         self.run(span);
-        self.network.record.len() - before
+        self.tap.record.len() - before
     }
 
     fn hint_text(&self, node: usize) -> String {
@@ -75,13 +75,13 @@ fn a_network_can_fail_in_any_way() {
                 assert!(hints.contains(&at(1, network).ip().to_string()), "{hints}");
             }
             // It works again, and carries what it carried before.
-            lan.network.link_loss.clear();
+            lan.tap.link_loss.clear();
             lan.run(40 * SECOND);
             assert!(lan.hint_text(0).is_empty(), "{}", lan.hint_text(0));
-            lan.network.record.clear();
+            lan.tap.record.clear();
             lan.run(10 * SECOND);
-            let first = lan.network.record.iter().filter(|packet| packet.to.ip() == at(0, 0).ip()).count();
-            assert!(first * 10 > lan.network.record.len() * 7, "{first} of {}", lan.network.record.len());
+            let first = lan.tap.record.iter().filter(|packet| packet.to.ip() == at(0, 0).ip()).count();
+            assert!(first * 10 > lan.tap.record.len() * 7, "{first} of {}", lan.tap.record.len());
         }
     }
 }
@@ -91,11 +91,11 @@ fn a_server_without_its_first_address_releases_only_when_no_network_is_left() {
     let mut lan = lan(2);
     let cut = |lan: &mut TestCluster, network: u8| {
         for other in [1, 2] {
-            lan.network.cut_links.push((at(0, network), at(other, network)));
+            lan.tap.cut_links.push((at(0, network), at(other, network)));
         }
     };
     let lets_go = |lan: &TestCluster| {
-        let parts = &lan.nodes[0].parts;
+        let parts = &lan[0].parts;
         parts.items.is_own_address_gone(&parts.base, lan.now)
     };
     cut(&mut lan, 0);
@@ -153,12 +153,12 @@ fn where_udp_is_blocked_servers_stay_members_by_tcp() {
         lan.run(60 * SECOND);
         assert!(lan.all_up() && lan.verdicts() == 0, "{from} to {to}");
         assert!(lan.hint_text(to).starts_with("UDP is blocked"), "{}", lan.hint_text(to));
-        lan.network.link_loss.clear();
+        lan.tap.link_loss.clear();
         lan.run(120 * SECOND);
         assert!(lan.all_up() && lan.hint_text(to).is_empty(), "{}", lan.hint_text(to));
-        lan.network.record.clear();
+        lan.tap.record.clear();
         lan.run(10 * SECOND);
-        assert!(lan.network.record.iter().all(|packet| packet.is_datagram()), "UDP is enough again");
+        assert!(lan.tap.record.iter().all(|packet| packet.is_datagram()), "UDP is enough again");
     }
 }
 

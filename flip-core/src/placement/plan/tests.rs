@@ -131,9 +131,9 @@ fn the_plan_of_a_death_is_what_then_happens() {
             TestCluster::fixed_config("abcde", |config| config.systems[0].items = testing::items(7));
         cluster.run(MS(3000));
         let asked = (dead + 1) % 5;
-        let id = cluster.nodes[dead].config().my().id.clone();
+        let id = cluster[dead].config().my().id.clone();
         let before = cluster.placed(asked);
-        let answer = cluster.nodes[asked].plan(&[down(&id)], cluster.now).unwrap();
+        let answer = cluster[asked].plan(&[down(&id)], cluster.now).unwrap();
         assert!(answer.quorum.seen && !answer.moves.is_empty(), "{answer:?}");
         cluster.freeze(dead);
         cluster.run(MS(5000));
@@ -143,16 +143,11 @@ fn the_plan_of_a_death_is_what_then_happens() {
                 let item = m.item.item.parse::<usize>().unwrap();
                 expected[item] = m.to.clone();
             }
-            assert_eq!(
-                cluster.placed(node),
-                expected,
-                "{id} died; {} sees",
-                cluster.nodes[node].config().my().id
-            );
+            assert_eq!(cluster.placed(node), expected, "{id} died; {} sees", cluster[node].config().my().id);
         }
         // The items are not only placed there, but active.
         for m in &answer.moves {
-            let status = cluster.nodes[asked].status(cluster.now);
+            let status = cluster[asked].status(cluster.now);
             let item = status.items.iter().find(|item| item.item == m.item.item).unwrap();
             let active =
                 |h: &&crate::report::status::HolderStatus| h.state == crate::base::event::ItemState::Active;
@@ -160,7 +155,7 @@ fn the_plan_of_a_death_is_what_then_happens() {
             assert_eq!(holders, m.to);
         }
         // The same is true when the server comes back.
-        let back = cluster.nodes[asked].plan(&[WhatIf::Up(id.clone())], cluster.now).unwrap();
+        let back = cluster[asked].plan(&[WhatIf::Up(id.clone())], cluster.now).unwrap();
         assert_eq!(back.moves.len(), answer.moves.len());
         cluster.thaw(dead);
         cluster.run(MS(20_000));

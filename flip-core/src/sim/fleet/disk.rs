@@ -1,6 +1,6 @@
 //! The state dirs, and the writes to them.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use rand::RngExt;
@@ -27,12 +27,20 @@ pub struct Disk {
     pub(super) loaded_file: Vec<u8>,
     pub(super) vote: Vec<u8>,
     pub(super) address: Option<SocketAddr>,
-    pub(super) members: Vec<SocketAddr>,
-    pub(super) generation: Option<u64>,
+    pub(crate) members: Vec<SocketAddr>,
+    pub(crate) generation: Option<u64>,
     pub(super) voter: StoredVoterState,
-    lease: Option<Duration>,
-    keys: Option<StoredKeys>,
+    pub(crate) lease: Option<Duration>,
+    pub(crate) keys: Option<StoredKeys>,
     flags: Option<StoredFlags>,
+}
+
+/// A write of the catalog that is under way.
+pub(super) struct CatalogWrite {
+    id: u64,
+    bytes: Vec<u8>,
+    /// False for an append.
+    whole: bool,
 }
 
 impl Disk {
@@ -53,19 +61,24 @@ impl Disk {
         catalog::disk::read(&self.catalog).ok().map(|(catalog, _)| catalog)
     }
 
+    pub(crate) fn set_catalog(&mut self, catalog: &Catalog) {
+        self.catalog = catalog::disk::encode_file(catalog);
+    }
+
     pub(in crate::sim) fn voter_state(&self) -> Option<VoterState> {
         let StoredVoterState::Written(bytes) = &self.voter else { return None };
         VoterState::decode(bytes)
     }
 
-    pub(super) fn membership(&self) -> StoredMembership {
+    /// Returns what a start reads. The server's own host name resolves to `ip`.
+    pub(super) fn membership(&self, ip: IpAddr) -> StoredMembership {
         StoredMembership {
             catalog: self.catalog(),
             loaded_file: self.loaded_file.clone(),
             vote: self.vote.clone(),
             address: self.address,
             members: self.members.clone(),
-            hosts: ResolvedHosts::default(),
+            hosts: ResolvedHosts::default().at(ip),
         }
     }
 
@@ -111,15 +124,15 @@ impl Fleet {
     pub(super) fn store(&mut self, at: usize, write: StateWrite) {
         let machine = &mut self.machines[at];
         let is_full = machine.is_disk_full();
-        let longest = machine.write_time.unwrap_or(WRITE_TIME);
         match write {
             StateWrite::Catalog { id, bytes, whole } => {
-                let delay = longest.mul_f64(self.rng.random_range(0.2..1.0));
-                self.schedule_in_run(at, delay, RunEvent::CatalogWritten { id, bytes, whole });
+                let earlier = machine.catalog_write.replace(CatalogWrite { id, bytes, whole });
+                assert!(earlier.is_none(), "one write at a time");
+                self.begin_write(at, RunEvent::CatalogWritten);
             }
             StateWrite::VoterState(bytes) => {
-                let delay = longest.mul_f64(self.rng.random_range(0.2..1.0));
-                self.schedule_in_run(at, delay, RunEvent::VoterStateWritten(bytes));
+                assert!(machine.voter_state_write.replace(bytes).is_none(), "one write at a time");
+                self.begin_write(at, RunEvent::VoterStateWritten);
             }
             StateWrite::LongestLease(lease) if is_full => {
                 self.schedule_in_run(at, WRITE_RETRY_INTERVAL, RunEvent::RetryLeaseWrite(lease));
@@ -134,11 +147,24 @@ impl Fleet {
             StateWrite::Generation(generation) => machine.disk.generation = Some(generation),
             StateWrite::LoadedFile(bytes) => {
                 machine.queued_loaded_file = Some(bytes.clone());
-                let delay = longest.mul_f64(self.rng.random_range(0.2..1.0));
-                self.schedule_in_run(at, delay, RunEvent::LoadedFileWritten(bytes));
+                self.begin_write(at, RunEvent::LoadedFileWritten(bytes));
             }
             StateWrite::Keys(keys) => machine.disk.keys = Some(keys),
             StateWrite::Flags(flags) => machine.disk.flags = Some(flags),
+        }
+    }
+
+    fn begin_write(&mut self, at: usize, end: RunEvent) {
+        let longest = self.machines[at].write_time.unwrap_or(WRITE_TIME);
+        let time = longest.mul_f64(self.rng.random_range(0.2..1.0));
+        self.begin_work(at, time, end);
+    }
+
+    /// Leaves a part of the append that is under way on the disk, as a power cut does.
+    pub(super) fn tear_write(&mut self, at: usize) {
+        let machine = &mut self.machines[at];
+        if let Some(CatalogWrite { bytes, whole: false, .. }) = machine.catalog_write.take() {
+            machine.disk.catalog.extend(&bytes[..self.rng.random_range(0..bytes.len())]);
         }
     }
 
@@ -149,9 +175,12 @@ impl Fleet {
         }
     }
 
-    pub(super) fn on_catalog_written(&mut self, at: usize, id: u64, bytes: Vec<u8>, whole: bool) {
+    pub(super) fn on_catalog_written(&mut self, at: usize) {
         let machine = &mut self.machines[at];
+        let CatalogWrite { id, bytes, whole } = machine.catalog_write.take().expect("it is under way");
         let result = if machine.is_disk_full() || machine.is_catalog_full {
+            // There is room for a part of an append.
+            machine.disk.catalog.extend(&bytes[..if whole { 0 } else { bytes.len() / 2 }]);
             Err(DISK_FULL.to_owned())
         } else {
             if whole {
@@ -163,8 +192,9 @@ impl Fleet {
         self.feed(at, NodeInput::CatalogStored { id, result });
     }
 
-    pub(super) fn on_voter_state_written(&mut self, at: usize, bytes: Vec<u8>) {
+    pub(super) fn on_voter_state_written(&mut self, at: usize) {
         let machine = &mut self.machines[at];
+        let bytes = machine.voter_state_write.take().expect("it is under way");
         let has_spare_file = matches!(machine.disk.voter, StoredVoterState::Written(_));
         let succeeded = !machine.is_disk_full() || machine.can_overwrite && has_spare_file;
         if succeeded {

@@ -1,7 +1,7 @@
-//! One DNS name for all machines that are switched on, as a headless Service of Kubernetes has it.
+//! The DNS. One name has all machines that are switched on, as a headless Service of Kubernetes.
 
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use rand::seq::SliceRandom;
@@ -14,7 +14,9 @@ use crate::config::SeedAddress;
 pub(in crate::sim) const SERVICE_NAME: &str = "members.sim";
 
 #[derive(Default)]
-pub(in crate::sim) struct Dns {
+pub(crate) struct Dns {
+    /// The other names.
+    pub(crate) names: BTreeMap<String, Vec<IpAddr>>,
     /// How long after its start a machine is listed.
     pub(in crate::sim) add_delay: Duration,
     /// How long after its end a machine is still listed.
@@ -76,14 +78,19 @@ impl Fleet {
                 all.push(SocketAddr::new(ip, *port));
                 continue;
             }
+            if host != SERVICE_NAME {
+                all.extend(
+                    self.dns.names.get(host).into_iter().flatten().map(|ip| SocketAddr::new(*ip, *port)),
+                );
+                continue;
+            }
 
-            assert_eq!(host, SERVICE_NAME, "there is no other name");
             // Name servers rotate their answers.
             let mut listed = Vec::from_iter(self.dns.addresses(self.now));
             listed.shuffle(&mut self.rng);
             all.extend(listed);
         }
 
-        if all.is_empty() { Err(format!("cannot resolve {SERVICE_NAME}: no such name")) } else { Ok(all) }
+        if all.is_empty() { Err("Name or service not known".to_owned()) } else { Ok(all) }
     }
 }

@@ -39,7 +39,8 @@ impl Fleet {
         let is_last_force =
             self.machines[at].last_force.as_ref().is_some_and(|force| force.request == request);
 
-        let vouches = failure.kind == FailureKind::SeedsMayRun && is_last_force && is_down;
+        let vouches =
+            self.vouches_for_seeds && failure.kind == FailureKind::SeedsMayRun && is_last_force && is_down;
         if vouches {
             self.note(Some(at), || format!("the operator vouches for the seeds: {}", failure.message));
             self.schedule_in_run(at, Duration::ZERO, RunEvent::Vouch);

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::disk::{Disk, WRITE_TIME};
+use super::disk::{CatalogWrite, Disk, WRITE_TIME};
 use super::force::Force;
 use super::program::Program;
 use super::services::Services;
@@ -17,6 +17,7 @@ use crate::config::Model;
 use crate::interface::Alert;
 use crate::lifecycle::WaitReason;
 use crate::node::Node;
+use crate::node::setup::NodeSetup;
 use crate::report::hint::OperatorHint;
 use crate::sim::SimProtocol;
 use crate::sim::clock::SimClock;
@@ -25,7 +26,7 @@ pub struct Machine {
     /// The id of its server.
     pub(in crate::sim) name: String,
     /// The address that the host has now. It may change while the machine is off.
-    pub(in crate::sim) addr: SocketAddr,
+    pub(crate) addr: SocketAddr,
     /// The text of its config file.
     pub file: String,
     /// The program that embeds the library; none if a daemon runs here.
@@ -33,6 +34,8 @@ pub struct Machine {
     /// The protocol of its next start.
     pub(in crate::sim) protocol: SimProtocol,
     pub(in crate::sim) clock: SimClock,
+    /// Corrects what a node is told about its host.
+    pub(super) describe_host: fn(&mut NodeSetup),
 
     pub disk: Disk,
     /// Without a state dir, the disk lasts as long as the node.
@@ -44,6 +47,8 @@ pub struct Machine {
     pub(in crate::sim) can_overwrite: bool,
     /// True if a voter's state still fits on the disk, but no change of the catalog.
     pub is_catalog_full: bool,
+    pub(super) catalog_write: Option<CatalogWrite>,
+    pub(super) voter_state_write: Option<Vec<u8>>,
     /// The last content that this run has queued for the file `loaded`.
     pub(super) queued_loaded_file: Option<Vec<u8>>,
 
@@ -64,7 +69,7 @@ pub struct Machine {
     pub(super) wake_at: Option<Time>,
     pub sent_datagrams: u64,
     pub held: BTreeSet<String>,
-    pub(in crate::sim) services: Services,
+    pub(crate) services: Services,
     /// The last error that its node has logged about the cluster.
     pub(in crate::sim) last_alert: Option<Alert>,
     pub(super) last_force: Option<Force>,
@@ -79,11 +84,14 @@ impl Machine {
             program: None,
             protocol: SimProtocol::default(),
             clock,
+            describe_host: |_| {},
             disk: Disk::EMPTY,
             has_state_dir: true,
             write_time: Some(WRITE_TIME),
             can_overwrite: false,
             is_catalog_full: false,
+            catalog_write: None,
+            voter_state_write: None,
             queued_loaded_file: None,
             is_gone: false,
             is_powered: false,
@@ -145,7 +153,7 @@ impl Machine {
         message.contains(&self.addr.to_string())
     }
 
-    pub(in crate::sim) const fn is_disk_full(&self) -> bool {
+    pub(crate) const fn is_disk_full(&self) -> bool {
         self.write_time.is_none()
     }
 

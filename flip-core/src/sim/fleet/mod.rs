@@ -4,7 +4,8 @@
 //!
 //! ```text
 //!  a Mode: churn, orchestrator, ─ start, stop, cut, commands ─► Fleet ─► referee
-//!  admin, survival, story, files ◄─ Observation ──────────────────┘
+//!  admin, survival, story, files, ◄─ Observation ─────────────────┘
+//!  the unit tests (`cluster`)
 //! ```
 //!
 //! The positions of servers change all the time here, which [`SimWorld`](super::SimWorld) cannot
@@ -13,6 +14,8 @@
 
 #![cfg_attr(not(feature = "sweeps"), expect(dead_code, reason = "only the admin uses the fleet"))]
 
+#[cfg(test)]
+pub(crate) mod cluster;
 mod disk;
 mod dns;
 pub(super) mod files;
@@ -29,6 +32,7 @@ mod startup;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -40,7 +44,7 @@ pub(super) use self::dns::SERVICE_NAME;
 pub(super) use self::machine::Machine;
 pub(super) use self::mode::Mode;
 pub use self::network::Congestion;
-use self::network::{Connection, NetworkFaults};
+use self::network::{Connection, NetworkFaults, Packet};
 use self::referee::Referee;
 pub(super) use self::referee::{Foul, FoulKind};
 #[cfg(feature = "sweeps")]
@@ -59,8 +63,8 @@ use crate::base::event::{Event, Reason};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
-use crate::interface::{Alert, CommandFailure, HostProblem, NodeInput, StopReason};
-use crate::io::{CheckFault, HookAction, Neighbour};
+use crate::interface::{Alert, CommandFailure, Effect, HostProblem, NodeInput, StopReason};
+use crate::io::{CheckCall, CheckFault, HookAction, Neighbour};
 use crate::lifecycle::{ExchangeError, LifecycleInput};
 
 /// The clock of the world at the beginning, which is also its wall clock.
@@ -68,12 +72,14 @@ const BEGINNING: Time = Time::from_millis(1_000_000);
 
 /// The machines, and all that is under way between them.
 pub struct Fleet {
-    pub(super) rng: StdRng,
+    pub(crate) rng: StdRng,
     pub now: Time,
+    /// How long every packet, lookup, write, hook and check takes, instead of its usual time.
+    pub(crate) pace: Option<RangeInclusive<Duration>>,
     pub machines: Vec<Machine>,
     pub network: NetworkFaults,
     pub congestion: Option<Congestion>,
-    pub(super) dns: Dns,
+    pub(crate) dns: Dns,
     /// One line for each notable event, if a timeline was asked for.
     pub timeline: Option<Vec<String>>,
     pub referee: Referee,
@@ -84,8 +90,12 @@ pub struct Fleet {
     queue: WorldQueue<(usize, FleetEvent)>,
     /// The machine that was last started with each address.
     by_addr: BTreeMap<SocketAddr, usize>,
-    /// The connection whose request is being handled.
-    open_connection: Option<Connection>,
+    /// The connection whose request is being handled, and the machine that has accepted it.
+    open_connection: Option<(Connection, usize)>,
+    /// True if packets go to the mode, which decides what becomes of them.
+    is_tapped: bool,
+    /// False if the mode gets each refusal of a force, and no operator answers it.
+    vouches_for_seeds: bool,
     observations: VecDeque<(usize, Observation)>,
 }
 
@@ -98,6 +108,12 @@ pub(super) enum Observation {
     Event(Event),
     Alert(Alert),
     Hook(ObservedHook),
+    /// Its node has asked for something that changes nothing in this world.
+    #[cfg_attr(not(test), expect(dead_code, reason = "only unit tests look at it"))]
+    Effect(Effect),
+    /// It has sent a packet into the tap.
+    #[cfg_attr(not(test), expect(dead_code, reason = "only unit tests have a tap"))]
+    Sent(Packet),
     /// It no longer holds this item.
     Released(String),
     Response {
@@ -165,7 +181,8 @@ enum RunEvent {
     },
     HookDone {
         id: u64,
-        released: Option<String>,
+        action: HookAction,
+        item: String,
         result: Result<(), String>,
     },
     HostInspected {
@@ -174,7 +191,7 @@ enum RunEvent {
     },
     ReportMissingInterfaces,
     Checked {
-        id: u64,
+        call: CheckCall,
         result: Result<(), CheckFault>,
     },
     Monitored {
@@ -185,12 +202,8 @@ enum RunEvent {
         item: ItemRef,
         answered: Option<Neighbour>,
     },
-    CatalogWritten {
-        id: u64,
-        bytes: Vec<u8>,
-        whole: bool,
-    },
-    VoterStateWritten(Vec<u8>),
+    CatalogWritten,
+    VoterStateWritten,
     LoadedFileWritten(Vec<u8>),
     /// The host at this address has answered a datagram with ICMP "port unreachable".
     PortClosed(SocketAddr),
@@ -213,6 +226,7 @@ impl Fleet {
         Self {
             rng: StdRng::seed_from_u64(seed),
             now: BEGINNING,
+            pace: None,
             machines: Vec::new(),
             network: NetworkFaults::default(),
             congestion: None,
@@ -224,6 +238,8 @@ impl Fleet {
             queue: WorldQueue::default(),
             by_addr: BTreeMap::new(),
             open_connection: None,
+            is_tapped: false,
+            vouches_for_seeds: true,
             observations: VecDeque::new(),
         }
     }
@@ -270,15 +286,14 @@ impl Fleet {
         self.start_after(at, Duration::from_millis(ms));
     }
 
-    /// Lets time pass up to the next event, and handles that. Returns false if there is none until
-    /// `end`.
-    fn advance(&mut self, end: Time) -> bool {
-        let Some((due, (at, event))) = self.queue.pop(end) else {
-            self.now = self.now.max(end);
-            return false;
-        };
+    /// Lets time pass up to the next event, and returns it; none if there is none until `end`.
+    fn next_event(&mut self, end: Time) -> Option<(usize, FleetEvent)> {
+        let next = self.queue.pop(end);
+        self.now = self.now.max(next.as_ref().map_or(end, |(due, _)| *due));
+        next.map(|(_, event)| event)
+    }
 
-        self.now = self.now.max(due);
+    fn on_fleet_event(&mut self, at: usize, event: FleetEvent) {
         match event {
             FleetEvent::Datagram { from, data } => self.on_datagram(at, from, &data),
             FleetEvent::Request { connection, data } => self.on_request(at, connection, data),
@@ -286,7 +301,6 @@ impl Fleet {
             FleetEvent::InRun(run, event) if run == self.machines[at].run => self.on_run_event(at, event),
             FleetEvent::InRun(..) => {}
         }
-        true
     }
 
     fn on_run_event(&mut self, at: usize, event: RunEvent) {
@@ -297,16 +311,18 @@ impl Fleet {
             }
             RunEvent::LookedUp { name, result } => self.feed(at, NodeInput::LookedUp { name, result }),
             RunEvent::Reply { connection, result } => self.on_reply(connection, result),
-            RunEvent::HookDone { id, released, result } => self.on_hook_done(at, id, released, result),
-            RunEvent::Checked { id, result } => self.feed(at, NodeInput::Checked { id, result }),
+            RunEvent::HookDone { id, action, item, result } => {
+                self.on_hook_done(at, id, action, item, result)
+            }
+            RunEvent::Checked { call, result } => self.feed(at, NodeInput::Checked { id: call.id, result }),
             RunEvent::Monitored { item, present } => self.feed(at, NodeInput::Monitored { item, present }),
             RunEvent::HostInspected { id, problems } => {
                 self.feed(at, NodeInput::HostInspected { id, problems })
             }
             RunEvent::ReportMissingInterfaces => self.report_missing_interfaces(at),
             RunEvent::Probed { item, answered } => self.feed(at, NodeInput::Probed { item, answered }),
-            RunEvent::CatalogWritten { id, bytes, whole } => self.on_catalog_written(at, id, bytes, whole),
-            RunEvent::VoterStateWritten(bytes) => self.on_voter_state_written(at, bytes),
+            RunEvent::CatalogWritten => self.on_catalog_written(at),
+            RunEvent::VoterStateWritten => self.on_voter_state_written(at),
             RunEvent::LoadedFileWritten(bytes) => self.machines[at].disk.loaded_file = bytes,
             RunEvent::PortClosed(addr) => self.feed(at, NodeInput::Unreachable { addr }),
             RunEvent::RetryLeaseWrite(lease) => self.retry_lease_write(at, lease),
@@ -324,7 +340,8 @@ impl Fleet {
         let Some(due) = machine.poll_timeout().map(|due| machine.clock.world(due)) else { return };
         if machine.wake_at.is_none_or(|planned| due < planned) {
             machine.wake_at = Some(due);
-            self.schedule_in_run(at, due.since(self.now), RunEvent::Wake(due));
+            self.queue
+                .push_last(due.max(self.now), (at, FleetEvent::InRun(machine.run, RunEvent::Wake(due))));
         }
     }
 
@@ -350,6 +367,17 @@ impl Fleet {
 
     fn schedule_in_run(&mut self, at: usize, delay: Duration, event: RunEvent) {
         self.schedule(at, delay, FleetEvent::InRun(self.machines[at].run, event));
+    }
+
+    /// Returns how long something takes that usually takes this long.
+    fn paced(&mut self, usual: Duration) -> Duration {
+        self.pace.clone().map_or(usual, |pace| self.rng.random_range(pace))
+    }
+
+    /// Begins some work of a process, which ends with an event.
+    fn begin_work(&mut self, at: usize, usual_time: Duration, end: RunEvent) {
+        let time = self.paced(usual_time);
+        self.schedule_in_run(at, time, end);
     }
 
     fn observe(&mut self, at: usize, observation: Observation) {

@@ -37,9 +37,10 @@ pub(crate) trait Mode {
     /// `end`.
     fn step(&mut self, end: Time) -> bool {
         self.take_observations();
-        let has_event = self.fleet().advance(end);
+        let Some((at, event)) = self.fleet().next_event(end) else { return false };
+        self.fleet().on_fleet_event(at, event);
         self.take_observations();
-        has_event
+        true
     }
 
     fn pass_time(&mut self, span: Duration) {

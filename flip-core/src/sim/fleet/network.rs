@@ -7,7 +7,7 @@ use std::time::Duration;
 use rand::RngExt;
 
 use super::{Fleet, FleetEvent, Observation, RunEvent};
-use crate::base::limits::STREAM_TIMEOUT;
+use crate::base::limits::{MAX_DATAGRAM_LEN, STREAM_TIMEOUT};
 use crate::base::time::Time;
 use crate::interface::NodeInput;
 use crate::io::StreamFault;
@@ -49,13 +49,30 @@ pub struct Congestion {
     pub ramp: Duration,
 }
 
+/// A datagram, or a frame of a stream.
+#[derive(Clone)]
+pub(crate) struct Packet {
+    pub(crate) sender: usize,
+    pub(crate) from: SocketAddr,
+    pub(crate) to: SocketAddr,
+    pub(crate) kind: PacketKind,
+    pub(crate) data: Vec<u8>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum PacketKind {
+    Datagram,
+    Request(Connection),
+    Reply(Connection),
+}
+
 /// A TCP connection that waits for its reply.
 #[derive(Clone, Copy)]
-pub(super) struct Connection {
-    from: usize,
-    run: u64,
-    to: SocketAddr,
-    purpose: ConnectionPurpose,
+pub(crate) struct Connection {
+    pub(super) from: usize,
+    pub(super) run: u64,
+    pub(super) to: SocketAddr,
+    pub(super) purpose: ConnectionPurpose,
 }
 
 /// The output that has asked for a connection.
@@ -95,7 +112,8 @@ impl Fleet {
     pub(super) fn latency(&mut self) -> Duration {
         // In a lossy network, some datagrams are also very late.
         let is_late = self.network.loss_percent > 0 && self.rng.random_ratio(1, 30);
-        Duration::from_micros(self.rng.random_range(200..if is_late { 3_000_000 } else { 2000 }))
+        let usual = self.rng.random_range(200..if is_late { 3_000_000 } else { 2000 });
+        self.paced(Duration::from_micros(usual))
     }
 
     /// Returns how long a packet of a machine takes.
@@ -116,11 +134,42 @@ impl Fleet {
         self.by_addr.get(&addr).copied().filter(is_there)
     }
 
-    pub(super) fn send_datagram(&mut self, from: usize, to: SocketAddr, data: Vec<u8>) {
-        let Some(to) = self.machine_at(to) else { return };
+    pub(super) fn send(&mut self, sender: usize, to: SocketAddr, kind: PacketKind, data: Vec<u8>) {
+        assert!(
+            !matches!(kind, PacketKind::Datagram) || data.len() <= MAX_DATAGRAM_LEN,
+            "{} bytes",
+            data.len()
+        );
+        let packet = Packet { sender, from: self.machines[sender].addr, to, kind, data };
+        if self.is_tapped {
+            self.observe(sender, Observation::Sent(packet));
+        } else {
+            self.transmit(packet, self.machine_at(to));
+        }
+    }
+
+    /// Lets a packet travel to the machine that has its address, if there is one.
+    pub(super) fn transmit(&mut self, packet: Packet, receiver: Option<usize>) {
+        match (packet.kind, receiver) {
+            (PacketKind::Datagram, None) => {}
+            (PacketKind::Datagram, Some(to)) => self.transmit_datagram(packet, to),
+            (PacketKind::Request(connection), None) => {
+                let error = ExchangeError::Unreachable("no route to host".into());
+                self.finish(connection, ARP_TIMEOUT, Err(error));
+            }
+            (PacketKind::Request(connection), Some(to)) => self.transmit_request(connection, to, packet.data),
+            (PacketKind::Reply(connection), _) => {
+                let delay = self.latency_from(packet.sender);
+                self.finish(connection, delay, Ok(packet.data));
+            }
+        }
+    }
+
+    fn transmit_datagram(&mut self, packet: Packet, to: usize) {
+        let Packet { sender: from, data, .. } = packet;
         if self.network.rejects && self.network.cuts.contains(&(from, to)) {
             let delay = self.latency();
-            return self.schedule_in_run(from, delay, RunEvent::PortClosed(self.machines[to].addr));
+            return self.schedule_in_run(from, delay, RunEvent::PortClosed(packet.to));
         }
 
         let NetworkFaults { cuts, loss_percent, deaf_to_long, sends_only_short, .. } = &self.network;
@@ -133,9 +182,9 @@ impl Fleet {
         self.machines[from].sent_datagrams += 1;
         let delay = self.latency_from(from);
         if !self.machines[to].has_process() && !self.network.cuts.contains(&(to, from)) {
-            self.schedule_in_run(from, 2 * delay, RunEvent::PortClosed(self.machines[to].addr));
+            self.schedule_in_run(from, 2 * delay, RunEvent::PortClosed(packet.to));
         }
-        self.schedule(to, delay, FleetEvent::Datagram { from: self.machines[from].addr, data });
+        self.schedule(to, delay, FleetEvent::Datagram { from: packet.from, data });
     }
 
     pub(super) fn on_datagram(&mut self, at: usize, from: SocketAddr, data: &[u8]) {
@@ -149,11 +198,11 @@ impl Fleet {
 
     pub(super) fn connect(&mut self, from: usize, to: SocketAddr, purpose: ConnectionPurpose, data: Vec<u8>) {
         let connection = Connection { from, run: self.machines[from].run, to, purpose };
-        let Some(to) = self.machine_at(to) else {
-            let error = ExchangeError::Unreachable("no route to host".into());
-            return self.finish(connection, ARP_TIMEOUT, Err(error));
-        };
+        self.send(from, to, PacketKind::Request(connection), data);
+    }
 
+    fn transmit_request(&mut self, connection: Connection, to: usize, data: Vec<u8>) {
+        let from = connection.from;
         let NetworkFaults { cuts, deaf_to_long, .. } = &self.network;
         let is_cut = cuts.contains(&(from, to)) || cuts.contains(&(to, from));
         if is_cut && self.network.rejects {
@@ -177,7 +226,7 @@ impl Fleet {
 
         let machine = &self.machines[at];
         let is_accepting = machine.startup.as_ref().is_some_and(|startup| startup.accepts_connections);
-        self.open_connection = Some(connection);
+        self.open_connection = Some((connection, at));
         if machine.node.is_some() {
             self.feed(at, NodeInput::StreamRequest { conn: 1, data: &data });
         } else if is_accepting {
@@ -196,14 +245,24 @@ impl Fleet {
 
     /// Ends the connection whose request is being handled, unless it has its reply.
     pub(super) fn reply(&mut self, result: Result<Vec<u8>, ExchangeError>) {
-        if let Some(connection) = self.open_connection.take() {
-            let server = self.by_addr[&connection.to];
-            let delay = self.latency_from(server);
-            self.finish(connection, delay, result);
+        let Some((connection, server)) = self.open_connection.take() else { return };
+        match result {
+            Ok(data) => {
+                self.send(server, self.machines[connection.from].addr, PacketKind::Reply(connection), data)
+            }
+            Err(error) => {
+                let delay = self.latency_from(server);
+                self.finish(connection, delay, Err(error));
+            }
         }
     }
 
-    fn finish(&mut self, connection: Connection, delay: Duration, result: Result<Vec<u8>, ExchangeError>) {
+    pub(super) fn finish(
+        &mut self,
+        connection: Connection,
+        delay: Duration,
+        result: Result<Vec<u8>, ExchangeError>,
+    ) {
         let event = FleetEvent::InRun(connection.run, RunEvent::Reply { connection, result });
         self.schedule(connection.from, delay, event);
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rand::RngExt;
 
 use super::force::Force;
-use super::network::ConnectionPurpose;
+use super::network::{ConnectionPurpose, PacketKind};
 use super::program::{DECLARATION_REQUEST, Role, WARM_UP_REQUEST};
 use super::services::CheckFailure;
 use super::{Exit, Fleet, Observation, ObservedHook, RunEvent};
@@ -50,7 +50,7 @@ impl Fleet {
 
     fn on_output(&mut self, at: usize, output: NodeOutput) {
         match output {
-            NodeOutput::Datagram { to, data } => self.send_datagram(at, to, data),
+            NodeOutput::Datagram { to, data } => self.send(at, to, PacketKind::Datagram, data),
             NodeOutput::Stream { to, data } => self.connect(at, to, ConnectionPurpose::Stream, data),
             NodeOutput::Poll { to, data } => self.connect(at, to, ConnectionPurpose::Poll, data),
             NodeOutput::StreamReply { data, .. } => self.reply(Ok(data)),
@@ -92,35 +92,33 @@ impl Fleet {
                 let Some(node) = &mut machine.node else { return };
                 let refreshed = NodeInput::Refreshed { id: call.id, gone: Vec::new() };
                 node.handle_input(refreshed, machine.clock.local(self.now));
+                self.observe(at, Observation::Effect(Effect::Refresh(call)));
             }
             // All other hooks end within a millisecond.
-            Effect::Cancel { hook } => {
-                if self.machines[at].program.as_ref().is_some_and(|it| it.warming_up.contains(&hook)) {
-                    self.schedule_in_run(
-                        at,
-                        Duration::ZERO,
-                        RunEvent::WarmUpEnd { hook, is_cancelled: true },
-                    );
-                }
+            Effect::Cancel { hook }
+                if self.machines[at].program.as_ref().is_some_and(|it| it.warming_up.contains(&hook)) =>
+            {
+                self.schedule_in_run(at, Duration::ZERO, RunEvent::WarmUpEnd { hook, is_cancelled: true });
             }
-            Effect::Check(call) => self.run_check(at, &call),
+            Effect::Check(call) => self.run_check(at, call),
             Effect::Monitor { id, item } => {
                 let machine = &self.machines[at];
                 let Some(config) = &machine.config else { return };
                 let present = machine.services.observe(&config.item_at(item).name);
-                self.schedule_in_run(at, HOOK_TIME, RunEvent::Monitored { item: id, present });
+                self.begin_work(at, HOOK_TIME, RunEvent::Monitored { item: id, present });
             }
             Effect::InspectHost { id, config, items } => {
                 let problems = self.machines[at].services.inspect(&config, items.into_iter());
-                self.schedule_in_run(at, HOOK_TIME, RunEvent::HostInspected { id, problems });
+                self.begin_work(at, HOOK_TIME, RunEvent::HostInspected { id, problems });
             }
             Effect::Probe { item } => self.probe_for_holder(at, item),
             // There are no clients, and no programs that exchange messages.
             Effect::Post(_)
+            | Effect::Cancel { .. }
             | Effect::StopAnnouncing { .. }
             | Effect::PingWitness { .. }
             | Effect::Message { .. }
-            | Effect::Query { .. } => {}
+            | Effect::Query { .. } => self.observe(at, Observation::Effect(effect)),
         }
     }
 
@@ -139,7 +137,7 @@ impl Fleet {
         }
     }
 
-    fn run_check(&mut self, at: usize, call: &CheckCall) {
+    fn run_check(&mut self, at: usize, call: CheckCall) {
         let mut duration = self.rng.random_range(CHECK_TIME);
         let result = match self.machines[at].services.failing_checks.get(&call.check) {
             None => Ok(()),
@@ -150,7 +148,7 @@ impl Fleet {
                 Err(CheckFault::Failed("timed out".into()))
             }
         };
-        self.schedule_in_run(at, duration, RunEvent::Checked { id: call.id, result });
+        self.begin_work(at, duration, RunEvent::Checked { call, result });
     }
 
     /// Asks by ARP which other machine has an address.
@@ -164,7 +162,7 @@ impl Fleet {
             let server = config.servers.iter().position(|server| server.id == self.machines[holder].name);
             Neighbour { server, mac: [2, 0, 0, 0, 0, holder.to_le_bytes()[0]] }
         });
-        self.schedule_in_run(at, ARP_PROBE_TIME, RunEvent::Probed { item, answered });
+        self.begin_work(at, ARP_PROBE_TIME, RunEvent::Probed { item, answered });
     }
 
     fn on_event(&mut self, at: usize, event: Event) {
@@ -202,12 +200,8 @@ impl Fleet {
         if call.action == HookAction::Alive && (cannot_run || !machine.services.can_bring_up(entry)) {
             let why =
                 if cannot_run { "there is no handler, or no fencing token for it" } else { "bad interface" };
-            let result = Err(why.into());
-            return self.schedule_in_run(
-                at,
-                HOOK_TIME,
-                RunEvent::HookDone { id: call.id, released: None, result },
-            );
+            let done = RunEvent::HookDone { id: call.id, action: call.action, item, result: Err(why.into()) };
+            return self.begin_work(at, HOOK_TIME, done);
         }
 
         let hook = ObservedHook {
@@ -234,22 +228,25 @@ impl Fleet {
                 return;
             }
         }
-        let released = (call.action == HookAction::Down).then_some(item);
-        #[cfg(feature = "sweeps")]
-        let released = released.filter(|_| !crate::sim::planted::ChurnBug::DownHookLies.is_planted());
-        self.schedule_in_run(at, HOOK_TIME, RunEvent::HookDone { id: call.id, released, result: Ok(()) });
+        self.begin_work(
+            at,
+            HOOK_TIME,
+            RunEvent::HookDone { id: call.id, action: call.action, item, result: Ok(()) },
+        );
     }
 
     pub(super) fn on_hook_done(
         &mut self,
         at: usize,
         hook: u64,
-        released: Option<String>,
+        action: HookAction,
+        item: String,
         result: Result<(), String>,
     ) {
-        if let Some(item) = released
-            && self.machines[at].held.remove(&item)
-        {
+        let releases = action == HookAction::Down;
+        #[cfg(feature = "sweeps")]
+        let releases = releases && !crate::sim::planted::ChurnBug::DownHookLies.is_planted();
+        if releases && self.machines[at].held.remove(&item) {
             self.observe(at, Observation::Released(item));
         }
         self.feed(at, NodeInput::HookDone { hook, result, delay: None });

@@ -25,7 +25,7 @@ pub(in crate::sim) struct Program {
     pub(in crate::sim) behavior: HandlerBehavior,
     /// The `alive` hooks whose handlers are warming up.
     pub(super) warming_up: BTreeSet<u64>,
-    systems: Vec<ProgramSystem>,
+    pub(super) systems: Vec<ProgramSystem>,
     /// How many of the systems this process has declared.
     declared: usize,
     pub(super) options: MemberOptions,
@@ -51,7 +51,7 @@ pub(in crate::sim) enum Role {
     Abstainer,
 }
 
-struct ProgramSystem {
+pub(super) struct ProgramSystem {
     name: String,
     kind: DeclarationKind,
     items: Vec<String>,

@@ -8,7 +8,7 @@ use crate::interface::HostProblem;
 
 /// The faults of the services on a machine. By default, there are none.
 #[derive(Debug, Default)]
-pub(in crate::sim) struct Services {
+pub(crate) struct Services {
     pub(in crate::sim) failing_checks: BTreeMap<CheckRef, CheckFailure>,
     /// The items whose service has ended since their last `alive` hook.
     pub(in crate::sim) crashed: BTreeSet<String>,
@@ -17,7 +17,7 @@ pub(in crate::sim) struct Services {
     pub(in crate::sim) observe_fails: bool,
     /// True if the machine is cut off from the clients' network, where its ARP probes go.
     pub(in crate::sim) is_off_lan: bool,
-    pub(in crate::sim) missing_interfaces: BTreeSet<&'static str>,
+    pub(crate) missing_interfaces: BTreeSet<&'static str>,
     /// The interfaces on which `alive` fails, although nothing seems wrong with them.
     pub(in crate::sim) broken_interfaces: BTreeSet<&'static str>,
 }
@@ -33,12 +33,15 @@ pub(in crate::sim) enum CheckFailure {
 impl Services {
     /// Returns the problems of those items whose interface is missing.
     pub(super) fn inspect(&self, config: &Model, items: impl Iterator<Item = ItemRef>) -> Vec<HostProblem> {
-        let lacking = items.filter(|at| uses_one_of(config.item_at(*at), &self.missing_interfaces));
-        lacking.map(|item| HostProblem { item, reason: "no such interface".into(), is_fatal: true }).collect()
+        let problem = |item| {
+            let name = first_used(config.item_at(item), &self.missing_interfaces)?;
+            Some(HostProblem { item, reason: format!("no interface {name}"), is_fatal: true })
+        };
+        items.filter_map(problem).collect()
     }
 
     pub(super) fn can_bring_up(&self, item: &ModelItem) -> bool {
-        !uses_one_of(item, &self.missing_interfaces) && !uses_one_of(item, &self.broken_interfaces)
+        first_used(item, &self.missing_interfaces).or(first_used(item, &self.broken_interfaces)).is_none()
     }
 
     /// Returns the result of `observe` for an item that this machine holds; none for an error.
@@ -47,7 +50,8 @@ impl Services {
     }
 }
 
-fn uses_one_of(item: &ModelItem, interfaces: &BTreeSet<&str>) -> bool {
-    let mut addresses = item.ip.iter().flat_map(|ip| &ip.parts);
-    !interfaces.is_empty() && addresses.any(|address| interfaces.contains(&*address.interface.to_string()))
+/// Returns the first of these interfaces that an item uses.
+fn first_used(item: &ModelItem, interfaces: &BTreeSet<&'static str>) -> Option<&'static str> {
+    let addresses = || item.ip.iter().flat_map(|ip| &ip.parts);
+    interfaces.iter().copied().find(|name| addresses().any(|address| address.interface.to_string() == *name))
 }

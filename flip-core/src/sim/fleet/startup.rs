@@ -20,7 +20,7 @@ use crate::sim::{SimProtocol, scale};
 use crate::wire::stored::StoredVoterState;
 
 /// The key of all machines.
-const KEY: ClusterKey = ClusterKey([3; 32]);
+pub(crate) const KEY: ClusterKey = ClusterKey([3; 32]);
 
 /// A process whose node does not run yet.
 pub(super) struct Startup {
@@ -68,6 +68,7 @@ impl Fleet {
 
     /// Cuts the power of a machine.
     pub fn power_off(&mut self, at: usize) {
+        self.tear_write(at);
         self.end_run(at);
         let machine = &mut self.machines[at];
         if std::mem::take(&mut machine.is_powered) {
@@ -103,6 +104,8 @@ impl Fleet {
         machine.config = None;
         machine.wake_at = None;
         machine.last_alert = None;
+        machine.catalog_write = None;
+        machine.voter_state_write = None;
         machine.queued_loaded_file = None;
         if !machine.has_state_dir {
             machine.disk = Disk::EMPTY;
@@ -122,7 +125,8 @@ impl Fleet {
             );
         }
 
-        let server = Server::new(file, self.machines[at].disk.membership());
+        let machine = &self.machines[at];
+        let server = Server::new(file, machine.disk.membership(machine.addr.ip()));
         if server.is_removed() {
             self.observe(at, Observation::StartedAsRemoved);
         }
@@ -140,7 +144,9 @@ impl Fleet {
     pub(super) fn feed_lifecycle(&mut self, at: usize, input: LifecycleInput) {
         let machine = &mut self.machines[at];
         let Some(startup) = &mut machine.startup else { return };
-        startup.lifecycle.handle(input, machine.clock.local(self.now), &|addr| addr == machine.addr);
+        startup
+            .lifecycle
+            .handle(input, machine.clock.local(self.now), &|addr| addr.ip() == machine.addr.ip());
 
         while let Some(output) = self.machines[at].startup.as_mut().and_then(|it| it.lifecycle.next_output())
         {
@@ -171,9 +177,7 @@ impl Fleet {
                 return Err(DISK_FULL.into());
             }
             LifecycleOutput::StoreVote(vote) => machine.disk.vote = vote,
-            LifecycleOutput::StoreCatalog(catalog) => {
-                machine.disk.catalog = catalog::disk::encode_file(&catalog)
-            }
+            LifecycleOutput::StoreCatalog(catalog) => machine.disk.set_catalog(&catalog),
             LifecycleOutput::Waiting(reason) => {
                 startup.wait_reason = Some(reason.clone());
                 self.note(Some(at), || reason.to_string());
@@ -191,8 +195,9 @@ impl Fleet {
         let seed_addresses: Vec<SocketAddr> = self.resolve(&server.file.seeds).unwrap_or_default();
         let machine = &mut self.machines[at];
         let mut local = server.file.local.clone();
-        let startup =
-            server.startup(&mut local, &|addr| addr == machine.addr).map_err(|why| why.to_string())?;
+        let startup = server
+            .startup(&mut local, &|addr| addr.ip() == machine.addr.ip())
+            .map_err(|why| why.to_string())?;
 
         if machine.protocol == SimProtocol::Legacy {
             machine.disk.voter = StoredVoterState::OlderRelease;
@@ -210,13 +215,7 @@ impl Fleet {
         });
         let mut setup = NodeSetup { protocol: machine.protocol.replace(setup.protocol), ..setup };
         setup.host.inspects_host = machine.program.is_none();
-
-        machine.run += 1;
-        machine.wake_at = None;
-        machine.node_since = self.now;
-        machine.config = Some(Arc::clone(&setup.config));
-        machine.node = Some(Node::restore_at_scale(setup, scale::current(), machine.clock.local(self.now)));
-        self.note(Some(at), || "its node starts".into());
+        self.install_node(at, setup);
 
         self.store_start(at, generation);
         self.feed(at, NodeInput::Timeout);
@@ -225,5 +224,19 @@ impl Fleet {
         self.watch_interfaces(at);
         self.declare(at);
         Ok(())
+    }
+
+    /// Makes the node of a machine. It has had no input yet.
+    pub(super) fn install_node(&mut self, at: usize, mut setup: NodeSetup) {
+        let machine = &mut self.machines[at];
+        (machine.describe_host)(&mut setup);
+        machine.addr.set_port(setup.config.my().addr.port());
+        self.by_addr.insert(machine.addr, at);
+        machine.run += 1;
+        machine.wake_at = None;
+        machine.node_since = self.now;
+        machine.config = Some(Arc::clone(&setup.config));
+        machine.node = Some(Node::restore_at_scale(setup, scale::current(), machine.clock.local(self.now)));
+        self.note(Some(at), || "its node starts".into());
     }
 }

@@ -12,6 +12,7 @@ use crate::base::limits::PLANNED_STOP_PERIOD;
 use crate::base::time::Time;
 use crate::node::explain::Observer;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::partial_cut::NO_QUORUM_FAULT;
 use crate::report::hint::{OperatorHint, join_first_names, pluralize};
 use crate::rules::view::Liveness;
 
@@ -29,6 +30,7 @@ impl Observer<'_> {
         hints.extend(members.loss_hints(cx));
         hints.extend(self.round_trip_hints(now));
         hints.extend(members.partial_partition_hints(cx, now));
+        hints.extend(self.partial_cut_hints());
         hints.extend(members.dead_path_hints(cx).into_iter().map(OperatorHint::new));
         if hints.is_empty() || !members.has_recent_stall(now) {
             return hints;
@@ -38,6 +40,16 @@ impl Observer<'_> {
             "this server was recently paused or overloaded, and missed responses from other servers";
         let act = "if this recurs, give flip more CPU time, or reduce the load on this host";
         vec![OperatorHint::new(problem).act(act)]
+    }
+
+    /// Returns a hint for each other server that is up, but has reported that it lacks a quorum.
+    fn partial_cut_hints(&self) -> impl Iterator<Item = OperatorHint> {
+        let cx = &self.base.cx;
+        cx.others().filter(|server| self.base.is_in_partial_cut(*server)).map(|server| {
+            let id = &cx.config.servers[server].id;
+            OperatorHint::new(format!("{id} {NO_QUORUM_FAULT}, so it cannot take over items"))
+                .act(format!("check the network between {id} and the other voters"))
+        })
     }
 
     /// Returns a hint with the likely cause and the remedy if this node has no quorum.

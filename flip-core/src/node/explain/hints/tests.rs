@@ -5,7 +5,7 @@ use crate::report::status::Status;
 use crate::testing::cluster::{SECOND, TestCluster};
 
 fn status(cluster: &TestCluster, at: usize) -> Status {
-    cluster.node(at).status(cluster.node(at).parts.base.cx.now)
+    cluster[at].status(cluster[at].parts.base.cx.now)
 }
 
 fn commands(status: &Status) -> Vec<String> {

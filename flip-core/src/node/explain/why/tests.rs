@@ -19,7 +19,7 @@ fn plain(config: &mut Config) {
 }
 
 fn why(cluster: &TestCluster, node: usize, item: &str) -> ItemExplanation {
-    cluster.nodes[node].explain(item, cluster.now).unwrap()
+    cluster[node].explain(item, cluster.now).unwrap()
 }
 
 fn against(why: &ItemExplanation, server: &str) -> Vec<PlacementObstacle> {
@@ -40,7 +40,7 @@ fn the_more_items_the_fewer_events_a_plan_may_have() {
     for (items, event, most) in table {
         let cluster =
             TestCluster::fixed_config("abc", |config| config.systems[0].items = testing::items(items));
-        let plan = |events| cluster.nodes[0].plan(&(0..events).map(event).collect::<Vec<_>>(), cluster.now);
+        let plan = |events| cluster[0].plan(&(0..events).map(event).collect::<Vec<_>>(), cluster.now);
         assert_eq!(plan(most).map(|plan| plan.what_if.len()), Ok(most));
         assert!(plan(most + 1).unwrap_err().contains(&format!(" {} events", most + 1)), "{items}");
     }
@@ -67,7 +67,7 @@ fn at_rest_an_item_is_at_home_and_nothing_is_in_between() {
         let json = serde_json::to_string(&why).unwrap();
         assert_eq!(serde_json::from_str::<ItemExplanation>(&json).unwrap(), why);
     }
-    let node = &cluster.nodes[0];
+    let node = &cluster[0];
     assert!(node.explain("nope", cluster.now).unwrap_err().contains("no item nope"));
     assert!(node.explain("test/1", cluster.now).is_ok());
 }
@@ -168,7 +168,7 @@ fn an_item_that_fails_at_home_is_healthy_elsewhere() {
     for node in 0..3 {
         let why = why(&cluster, node, "0");
         assert!(why.waits.is_empty() && why.wanted != ["a"], "{why:?}");
-        let status = cluster.nodes[node].status(cluster.now);
+        let status = cluster[node].status(cluster.now);
         assert!(status.healthy(), "{:?}", status.problems().collect::<Vec<_>>());
     }
 }
@@ -185,11 +185,11 @@ fn a_lease_that_is_refused_names_who_refuses_and_for_how_long() {
     let young = why(&cluster, 1, "1").lease.unwrap();
     assert!(young.silent_for_ms.is_some_and(|ms| ms > 1000), "{young:?}");
     // A rolling restart has to wait for that.
-    let grants_in = |cluster: &TestCluster| cluster.nodes[1].status(cluster.now).grants_in_ms;
+    let grants_in = |cluster: &TestCluster| cluster[1].status(cluster.now).grants_in_ms;
     assert_eq!(grants_in(&cluster), young.silent_for_ms);
     cluster.run(MS(15_000));
     assert_eq!(grants_in(&cluster), None);
-    assert!(cluster.nodes[1].status(cluster.now).healthy());
+    assert!(cluster[1].status(cluster.now).healthy());
     let held = why(&cluster, 1, "1").lease.unwrap();
     assert!(held.claimed && held.held_for_ms.is_some() && held.granted.len() >= held.needed, "{held:?}");
     assert_eq!(held.promised_to.as_deref(), Some("b"));
@@ -224,8 +224,8 @@ fn a_lease_that_is_refused_names_who_refuses_and_for_how_long() {
 fn a_hook_that_fails_and_what_runs_are_named() {
     let mut cluster = TestCluster::fixed_config("abc", plain);
     cluster.run(MS(2000));
-    let node = &mut cluster.nodes[0];
     let now = cluster.now;
+    let node = &mut cluster[0];
     // No driver completes the hooks of this node, so they keep running.
     node.handle(Input::Observed { item: ItemRef { system: 0, item: 0 }, present: false }, now);
     let mut hook = None;
@@ -282,9 +282,10 @@ fn the_history_is_bounded() {
     let causes: BTreeSet<_> = why.moves.iter().filter_map(|m| m.trigger.clone()).collect();
     assert!(causes.contains("drain") && causes.contains("failback"), "{causes:?}");
     assert!(why.moves.is_sorted_by_key(|m| std::cmp::Reverse(m.ago_ms)), "{:?}", why.moves);
-    let history = &mut cluster.nodes[0].parts.base.cx.history;
+    let now = cluster.now;
+    let history = &mut cluster[0].parts.base.cx.history;
     for n in 0..2 * limits::MOVE_HISTORY_LEN.max(limits::LEASE_REFUSAL_HISTORY_LEN) {
-        let (item, server, at) = (ItemId(n as u64), ServerHash(1), cluster.now);
+        let (item, server, at) = (ItemId(n as u64), ServerHash(1), now);
         history.record_move(PastMove {
             unexplained_from: None,
             item,

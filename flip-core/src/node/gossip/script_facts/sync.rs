@@ -142,14 +142,14 @@ mod tests {
         }
         net.run(MS(500));
 
-        let LowerLayers { cx, members, gossip, .. } = &mut net.nodes[0].parts.base;
+        let LowerLayers { cx, members, gossip, .. } = &mut net[0].parts.base;
         for server in 10..20 {
             gossip.scripts.forget(server);
         }
         gossip.send_script_versions(cx, members, 1);
         net.feed(0, NodeInput::Timeout);
 
-        assert_eq!(net.node(0).parts.base.gossip.scripts.servers.len(), SERVERS);
+        assert_eq!(net[0].parts.base.gossip.scripts.servers.len(), SERVERS);
     }
 
     #[test]

@@ -16,7 +16,7 @@ fn started(change: impl Fn(&mut Config)) -> TestCluster {
         config.systems[0].items[0].policy.when_all_fail = WhenAllFail::Keep;
         change(config);
     });
-    cluster.latency = Some(MS(1)..MS(3));
+    cluster.pace = Some(MS(1)..=MS(3));
     cluster.run(MS(8000));
     assert_eq!(cluster.holders(), [0]);
     cluster.effects.hooks.clear();

@@ -20,7 +20,7 @@ fn with(seed: u64, settings: &str) -> TestCluster {
 }
 
 fn holders(cluster: &TestCluster, up: &[usize]) -> Vec<usize> {
-    let has = |at: &usize| cluster.node(*at).parts.item_state(X).0 == ItemState::Active;
+    let has = |at: &usize| cluster[*at].parts.item_state(X).0 == ItemState::Active;
     up.iter().copied().filter(has).collect()
 }
 
@@ -75,11 +75,11 @@ fn somebody_sends_it_home() {
     let (taken, after) = home_is_away(&mut cluster);
     assert_eq!(after, taken);
     let hints = |cluster: &TestCluster| {
-        let status = cluster.node(1).status(cluster.node(1).parts.base.cx.now);
+        let status = cluster[1].status(cluster[1].parts.base.cx.now);
         status.hints.iter().filter(|hint| hint.contains("`flip move job/x home`")).count()
     };
     assert_eq!(hints(&cluster), 1);
-    let why = cluster.node(taken[0]).explain("x", cluster.node(taken[0]).parts.base.cx.now).expect("an item");
+    let why = cluster[taken[0]].explain("x", cluster[taken[0]].parts.base.cx.now).expect("an item");
     assert_eq!(why.stay.map(|stay| stay.failback), Some("\"manual\"".to_owned()));
     let home = r#"[{"move_item": {"system": "job", "item": "x", "to": "home"}}]"#;
     cluster.answer(2, home).expect("it has one");
@@ -97,7 +97,7 @@ fn it_goes_home_after_a_time() {
     let mut cluster = with(4, "\"failback\": 60000, ");
     let (taken, after) = home_is_away(&mut cluster);
     assert_eq!(after, taken);
-    let holder = cluster.node(taken[0]);
+    let holder = &cluster[taken[0]];
     let why = holder.explain("x", holder.parts.base.cx.now).expect("an item");
     let left = why.stay.and_then(|stay| stay.home_in_ms).expect("its home is well");
     assert!((1..60_000).contains(&left), "{left}");

@@ -17,12 +17,12 @@ fn started(change: impl Fn(&mut Config)) -> TestCluster {
 
 /// Returns what the last server knows of the fault on another one.
 fn fault_on(cluster: &TestCluster, server: usize, at: ItemRef) -> Option<FaultKind> {
-    let parts = &cluster.nodes[2].parts;
+    let parts = &cluster[2].parts;
     parts.items.fault_on(&parts.base, server, at)
 }
 
 fn status(cluster: &TestCluster) -> Status {
-    cluster.nodes[2].status(cluster.now)
+    cluster[2].status(cluster.now)
 }
 
 #[test]
@@ -130,6 +130,6 @@ fn an_item_that_was_missing_is_not_served_until_observe_finds_it() {
 
     cluster.run(MS(2500));
     assert_eq!(status(&cluster).level(), HealthLevel::Ok);
-    let last_cause = |at: usize| cluster.nodes[at].moves(cluster.now).pop().unwrap().trigger;
+    let last_cause = |at: usize| cluster[at].moves(cluster.now).pop().unwrap().trigger;
     assert_eq!((last_cause(0).as_deref(), last_cause(2)), (Some("drift"), None));
 }

@@ -31,7 +31,7 @@ fn drain(cluster: &mut TestCluster, server: &str) {
 
 fn adopt(cluster: &mut TestCluster, change: impl Fn(&mut Config)) {
     for node in 0..cluster.hosts.len() {
-        let mut config = Config::clone(cluster.nodes[node].config());
+        let mut config = Config::clone(cluster[node].config());
         change(&mut config);
         cluster.adopt(node, config);
     }
@@ -60,7 +60,7 @@ fn a_drained_server_is_the_last_resort_if_the_config_says_so() {
         cluster.effects.check_answers[1..].fill(CheckAnswer::Sick);
         cluster.run(MS(6000));
         assert_eq!(cluster.holders(), if is_last_resort { vec![0] } else { vec![] });
-        let status = cluster.nodes[1].status(cluster.now);
+        let status = cluster[1].status(cluster.now);
         assert_eq!(
             status.summary.contains("no server but the drained a"),
             is_last_resort,
@@ -95,7 +95,7 @@ fn a_check_that_fails_everywhere_does_not_switch_off_the_others() {
         cluster.effects.check_answers.fill(CheckAnswer::FirstFails);
         cluster.run(MS(6000));
         assert_eq!(cluster.holders(), [better], "the others are no better");
-        assert_eq!(cluster.nodes[holder].status(cluster.now).level(), HealthLevel::Critical);
+        assert_eq!(cluster[holder].status(cluster.now).level(), HealthLevel::Critical);
     }
 }
 
@@ -104,7 +104,7 @@ fn a_sick_last_resort_is_no_standby_and_a_role_needs_a_quorum() {
     let mut cluster = started(keep);
     cluster.effects.check_answers[1..].fill(CheckAnswer::Sick);
     cluster.run(MS(6000));
-    let status = cluster.nodes[0].status(cluster.now);
+    let status = cluster[0].status(cluster.now);
     assert!(
         status.problems().any(|problem| problem.contains("is on a, with no standby")),
         "{}",
@@ -114,7 +114,7 @@ fn a_sick_last_resort_is_no_standby_and_a_role_needs_a_quorum() {
     let mut cluster = started(|config| config.systems[0].items[0].checks[0].passes_on = Some(PassesOn::One));
     cluster.effects.check_answers[1..].fill(CheckAnswer::Other);
     cluster.run(MS(6000));
-    let status = cluster.nodes[0].status(cluster.now);
+    let status = cluster[0].status(cluster.now);
     assert!(
         status.healthy() && status.if_one_more_dies().unwrap().contains("pass the checks"),
         "{}",
@@ -122,19 +122,19 @@ fn a_sick_last_resort_is_no_standby_and_a_role_needs_a_quorum() {
     );
     cluster.freeze(2);
     cluster.run(MS(6000));
-    assert_eq!(cluster.nodes[0].status(cluster.now).if_one_more_dies(), None);
+    assert_eq!(cluster[0].status(cluster.now).if_one_more_dies(), None);
 }
 
 #[test]
 fn a_server_without_the_role_is_no_standby_while_it_reports_a_problem() {
     let mut cluster = started(|config| config.systems[0].items[0].checks[0].passes_on = Some(PassesOn::One));
     cluster.effects.check_answers[1..].fill(CheckAnswer::Other);
-    let problem = json!({ &cluster.nodes[0].config().systems[0].name: "eth0 has no carrier" }).to_string();
+    let problem = json!({ &cluster[0].config().systems[0].name: "eth0 has no carrier" }).to_string();
     let mut is_healthy_after = |server, value| {
         let command = Command::SetFact { key: PROBLEMS_FACT.to_owned(), value };
         cluster.ask(server, command);
         cluster.run(MS(6000));
-        cluster.nodes[0].status(cluster.now).healthy()
+        cluster[0].status(cluster.now).healthy()
     };
     assert!(is_healthy_after(1, Some(problem.clone())), "c is still a standby");
     assert!(!is_healthy_after(2, Some(problem)));
@@ -170,7 +170,7 @@ fn a_new_check_takes_nothing_away_before_it_has_passed_somewhere() {
     cluster.run(MS(20_000));
     assert_eq!(moves(&cluster).iter().filter(|(_, to)| *to == ItemState::Acquiring).count(), 1);
     assert_eq!(cluster.holders(), [0]);
-    assert!(!cluster.nodes[0].status(cluster.now).healthy());
+    assert!(!cluster[0].status(cluster.now).healthy());
     cluster.effects.check_answers[2] = CheckAnswer::Well;
     cluster.run(MS(5000));
     assert_eq!(cluster.holders(), [2]);
@@ -264,7 +264,7 @@ fn a_job_that_fails_at_each_start_moves_but_an_address_does_not() {
                 config.systems[0].alive = RUN_HANDLERS.0.to_owned();
             }
         });
-        let item = cluster.nodes[0].config().systems[0].items[0].id;
+        let item = cluster[0].config().systems[0].items[0].id;
         for _ in 0..3 {
             assert_eq!(cluster.holders(), [0]);
             cluster.feed(0, NodeInput::CommandFailed { item, why: "the command has failed".to_owned() });
@@ -289,8 +289,8 @@ fn a_planned_move_stops_first_before_it_starts_elsewhere() {
 #[test]
 fn a_hold_down_evicts_no_item_that_is_to_stay() {
     let cluster = started(|config| config.systems[0].items[0].policy.failback = Failback::Never);
-    let mut state = cluster.nodes[0].parts.items.cluster_state(&cluster.nodes[0].parts.base, cluster.now);
-    let mut config = Config::clone(cluster.nodes[0].config());
+    let mut state = cluster[0].parts.items.cluster_state(&cluster[0].parts.base, cluster.now);
+    let mut config = Config::clone(cluster[0].config());
     config.systems[0].items[0].stay = Some(1);
     let place = |state: &ClusterState| plan::place(&config, state.clone());
     state.mature[1] = cluster.now + MS(60_000);

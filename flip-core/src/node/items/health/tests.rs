@@ -32,12 +32,12 @@ fn an_item_goes_where_its_checks_succeed_and_returns_when_they_do_again() {
         _ => None,
     });
     assert_eq!(failing, Some((0, Reason::HealthCheck)));
-    for node in cluster.nodes.iter() {
+    for node in cluster.nodes() {
         let status = node.status(cluster.now);
         assert_eq!(status.items[0].unhealthy_on, ["a"], "everybody knows");
         assert!(status.healthy(), "it is held where it can be: {status:?}");
     }
-    let own = &cluster.nodes[0].status(cluster.now).items[0].checks[0];
+    let own = &cluster[0].status(cluster.now).items[0].checks[0];
     assert_eq!((own.health, own.error.as_deref()), (CheckHealth::Unhealthy, Some("no answer")));
     assert!(own.failures >= 3 && before < cluster.now);
     cluster.effects.check_answers[0] = CheckAnswer::Well;
@@ -157,7 +157,7 @@ fn one_answer_of_a_sick_former_primary_does_not_get_the_item_back() {
     }
     cluster.run(MS(100));
     assert_eq!(cluster.holders(), [1]);
-    let own = &cluster.nodes[0].status(cluster.now).items[0].checks[0];
+    let own = &cluster[0].status(cluster.now).items[0].checks[0];
     assert!(own.error.as_ref().is_some_and(|why| why.contains("has just taken over")), "{own:?}");
     // It need not wait once the other server is no longer the primary.
     cluster.effects.check_answers[1] = CheckAnswer::Other;
@@ -175,14 +175,14 @@ fn an_inconclusive_check_changes_nothing() {
     cluster.effects.check_answers = vec![CheckAnswer::Full; 3];
     cluster.run(MS(12_000));
     assert_eq!((cluster.holders(), cluster.health_events(0)), (vec![0], vec![true]));
-    let own = &cluster.nodes[0].status(cluster.now).items[0].checks[0];
+    let own = &cluster[0].status(cluster.now).items[0].checks[0];
     assert_eq!((own.health, own.unanswered), (CheckHealth::Healthy, true));
     assert_eq!(own.error.as_deref(), Some("no connection left"));
     let reported = cluster.events.iter().filter(|(node, event)| {
         *node == 0 && matches!(event, Event::CheckFailed { error, .. } if error == "no connection left")
     });
     assert_eq!(reported.count(), 1, "once, not at each run");
-    let status = cluster.nodes[0].status(cluster.now);
+    let status = cluster[0].status(cluster.now);
     assert_eq!(
         status.problems().next().as_deref(),
         Some(
@@ -254,7 +254,7 @@ fn an_item_leaves_a_dead_server_though_no_check_can_ask() {
     cluster.run(MS(10_000));
     let held = |cluster: &TestCluster, node: usize| {
         let at = |item| ItemRef { system: 0, item };
-        (0..2).filter(|item| cluster.nodes[node].item_state(at(*item)) == ItemState::Active).count()
+        (0..2).filter(|item| cluster[node].item_state(at(*item)) == ItemState::Active).count()
     };
     assert_eq!((held(&cluster, 0), held(&cluster, 1)), (1, 1), "each stays where it is");
     // A new check counts once it has passed.
@@ -321,7 +321,7 @@ fn a_flapping_service_keeps_its_item_away() {
         cluster.run(MS(5000));
     }
     assert_eq!((arrivals(&cluster), cluster.holders()), (2, vec![1]), "at the start, and once more");
-    let own = &cluster.nodes[0].status(cluster.now).items[0].checks[0];
+    let own = &cluster[0].status(cluster.now).items[0].checks[0];
     assert!(own.error.as_ref().is_some_and(|why| why.contains("passing again")), "{own:?}");
 
     // It comes back at once if no other server is fit.
@@ -348,7 +348,7 @@ fn where_all_fail_nobody_holds_it_unless_the_config_says_keep() {
         cluster.run(MS(5000));
         let kept: &[usize] = if keeps { &[1] } else { &[] };
         assert_eq!(cluster.holders(), kept, "the last holder, not the home");
-        let status = cluster.nodes[2].status(cluster.now);
+        let status = cluster[2].status(cluster.now);
         assert_eq!(status.items[0].unhealthy_on, ["a", "b", "c"]);
         let problem = if keeps {
             "0 is active but unhealthy on b: no server is healthier"
@@ -407,8 +407,8 @@ fn a_check_of_the_system_is_run_once_for_all_its_items() {
     cluster.run(MS(5500));
     let runs = cluster.effects.check_times[0].len();
     assert!((10..=14).contains(&runs), "{runs} runs of two checks in five seconds");
-    assert_eq!(cluster.nodes[0].status(cluster.now).items[3].checks.len(), 2);
-    assert_eq!(cluster.nodes[0].status(cluster.now).items[0].checks.len(), 1);
+    assert_eq!(cluster[0].status(cluster.now).items[3].checks.len(), 2);
+    assert_eq!(cluster[0].status(cluster.now).items[0].checks.len(), 1);
     let held = |node: &Node| {
         (0..4)
             .filter(|item| {
@@ -416,10 +416,10 @@ fn a_check_of_the_system_is_run_once_for_all_its_items() {
             })
             .count()
     };
-    assert_eq!(held(&cluster.nodes[0]), 2);
+    assert_eq!(held(&cluster[0]), 2);
     cluster.effects.check_answers[0] = CheckAnswer::Sick;
     cluster.run(MS(5000));
-    assert_eq!((held(&cluster.nodes[0]), held(&cluster.nodes[1])), (0, 4));
+    assert_eq!((held(&cluster[0]), held(&cluster[1])), (0, 4));
 }
 
 #[test]
@@ -452,13 +452,13 @@ fn so_many_checks_at_once_are_run_a_few_at_a_time() {
     });
     cluster.effects.check_answers[0] = CheckAnswer::Never;
     cluster.run(MS(1100));
-    let most = cluster.nodes[0].parts.items.health.running.len();
+    let most = cluster[0].parts.items.health.running.len();
     assert_eq!(most, crate::base::limits::MAX_CONCURRENT_CHECKS);
     cluster.effects.check_answers[0] = CheckAnswer::Well;
     cluster.run(MS(4000));
-    assert!(cluster.nodes[0].parts.items.health.waiting.is_empty());
+    assert!(cluster[0].parts.items.health.waiting.is_empty());
     assert_eq!(
-        cluster.nodes[0].status(cluster.now).items.iter().filter(|item| item.holders.len() == 1).count(),
+        cluster[0].status(cluster.now).items.iter().filter(|item| item.holders.len() == 1).count(),
         200
     );
 }
@@ -484,7 +484,7 @@ fn a_restart_moves_nothing_that_is_still_there() {
 
 /// Returns whether all nodes call the cluster healthy. They have to agree.
 fn is_healthy(cluster: &TestCluster) -> bool {
-    let all: Vec<_> = cluster.nodes.iter().map(|node| node.status(cluster.now).healthy()).collect();
+    let all: Vec<_> = cluster.nodes().map(|node| node.status(cluster.now).healthy()).collect();
     assert!(all.iter().all(|one| *one == all[0]), "{all:?}");
     all[0]
 }
@@ -496,8 +496,8 @@ fn the_standby_of_an_active_standby_service_is_no_problem() {
     for answers in [[Well, Sick, Sick], [Sick, Well, Sick], [Well, Sick, Sick]] {
         cluster.effects.check_answers = answers.to_vec();
         cluster.run(MS(30_000));
-        assert!(is_healthy(&cluster), "{:?}", cluster.nodes[0].status(cluster.now).in_one_line());
-        let line = cluster.nodes[0].status(cluster.now).in_one_line();
+        assert!(is_healthy(&cluster), "{:?}", cluster[0].status(cluster.now).in_one_line());
+        let line = cluster[0].status(cluster.now).in_one_line();
         assert!(line.contains("with no standby") && line.contains("passes_on"), "{line}");
     }
 }

@@ -143,9 +143,11 @@ fn a_copy_beside_that_of_the_host_stays_when_the_daemon_stops() {
     let mut cluster = cluster(IsolationPolicy::Keep);
     host_has(&mut cluster, 0, true);
     cluster.effects.answers_on_wire = Some(0);
-    cluster.feed(0, NodeInput::Leave);
+    cluster.effects.hooks.clear();
+    cluster.stop(0);
     cluster.run(MS(30_000));
-    assert_eq!(cluster.holders(), [0]);
+    assert!(cluster.effects.hooks.iter().all(|(at, ..)| *at != 0), "{:?}", cluster.effects.hooks);
+    assert!(cluster.holders().is_empty(), "the others find it on the network");
 }
 
 /// keepalived moves the address to a host whose flip does not run.

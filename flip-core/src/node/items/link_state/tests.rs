@@ -103,18 +103,18 @@ fn an_item_without_a_link_moves_at_once_and_returns_when_it_has_had_it_for_a_whi
     lose(&mut cluster, 0);
     cluster.run(MS(60));
     assert_eq!(cluster.states(), [Failing, Active, Standby], "no probe was awaited");
-    let status = cluster.nodes[0].status(cluster.now);
+    let status = cluster[0].status(cluster.now);
     assert_eq!(status.items[0].unusable.as_ref().expect("it says why").why, "eth0 has no carrier");
-    assert_eq!(cluster.nodes[2].status(cluster.now).items[0].unhealthy_on, ["a"], "everybody knows");
+    assert_eq!(cluster[2].status(cluster.now).items[0].unhealthy_on, ["a"], "everybody knows");
     cluster.run(MS(5000));
     restore(&mut cluster, 0);
     cluster.run(MATURE - MS(10));
     assert_eq!(cluster.holders(), [1]);
-    let returns = cluster.nodes[0].status(cluster.now).items[0].unusable.as_ref().unwrap().returns_in_ms;
+    let returns = cluster[0].status(cluster.now).items[0].unusable.as_ref().unwrap().returns_in_ms;
     assert_eq!(returns, Some(10));
     cluster.run(MS(200));
     assert_eq!(cluster.states(), [Active, Standby, Standby]);
-    assert_eq!(cluster.nodes[0].status(cluster.now).items[0].unusable, None);
+    assert_eq!(cluster[0].status(cluster.now).items[0].unusable, None);
 }
 
 /// Somebody has corrected the name of the interface. The driver looks at the new form of the item,
@@ -127,13 +127,13 @@ fn the_fault_of_an_item_ends_with_its_old_form() {
     cluster.run(MS(1000));
     assert_eq!(cluster.holders(), [2]);
     for node in 0..3 {
-        let mut config = Config::clone(cluster.nodes[node].config());
+        let mut config = Config::clone(cluster[node].config());
         config.systems[0].items[0].ip = IpItem::parse("10.0.0.9", &Interface::Auto).ok();
         cluster.adopt(node, config);
     }
     cluster.run(MS(1000));
     assert_eq!(cluster.holders(), [0], "it need not be well for a while first");
-    assert_eq!(cluster.nodes[1].status(cluster.now).items[0].unhealthy_on, [] as [&str; 0]);
+    assert_eq!(cluster[1].status(cluster.now).items[0].unhealthy_on, [] as [&str; 0]);
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn a_standby_without_a_link_gets_nothing() {
     lose(&mut cluster, 1);
     cluster.run(MS(60));
     assert_eq!(cluster.states(), [Active, Failing, Standby]);
-    assert!(cluster.nodes[0].status(cluster.now).healthy(), "it is held where it belongs");
+    assert!(cluster[0].status(cluster.now).healthy(), "it is held where it belongs");
     lose(&mut cluster, 0);
     cluster.run(MS(60));
     assert_eq!(cluster.holders(), [2]);
@@ -156,7 +156,7 @@ fn without_any_link_the_holder_keeps_it_until_the_first_link_returns() {
     }
     cluster.run(MS(1000));
     assert_eq!(cluster.holders(), [0], "there is none to give it to");
-    assert!(!cluster.nodes[1].status(cluster.now).healthy());
+    assert!(!cluster[1].status(cluster.now).healthy());
     // The return of the holder's own link moves nothing.
     restore(&mut cluster, 0);
     cluster.run(MS(100));
@@ -223,7 +223,7 @@ fn items_that_are_not_in_the_config_are_ignored() {
     for item in [ItemRef { system: 0, item: 9 }, ItemRef { system: 9, item: 0 }] {
         cluster.feed(0, NodeInput::Usable { item, trouble: trouble.clone() });
     }
-    assert!(cluster.nodes[0].parts.items.links.faults.is_empty());
+    assert!(cluster[0].parts.items.links.faults.is_empty());
 }
 
 /// A database that becomes a replica of the new holder must not get the clients back before.
@@ -240,7 +240,7 @@ fn an_item_comes_home_when_its_program_has_made_this_server_ready() {
             config.timing.hook_timeout = MS(20_000);
         });
         let runs = |cluster: &mut TestCluster, node: usize, runs| {
-            let item = cluster.nodes[node].parts.base.cx.item_id(ITEM);
+            let item = cluster[node].parts.base.cx.item_id(ITEM);
             cluster.feed(node, NodeInput::Preparing { item, runs });
         };
         cluster.run(MS(1000));
@@ -264,6 +264,6 @@ fn an_item_comes_home_when_its_program_has_made_this_server_ready() {
         assert_eq!(cluster.holders(), [0], "checked: {checked}");
         runs(&mut cluster, 1, true);
         cluster.run(MS(20_100));
-        assert!(!cluster.nodes[1].parts.items.links.is_notify_running(ITEM), "the time limit");
+        assert!(!cluster[1].parts.items.links.is_notify_running(ITEM), "the time limit");
     }
 }

@@ -112,7 +112,7 @@ fn an_item_that_starts_slowly_is_reported_but_not_restarted() {
     let mut cluster = started(Some(MS(30_000)), 0);
     let holder = start_without_effect(&mut cluster);
     let is_reported =
-        |cluster: &TestCluster| !cluster.node(0).status(cluster.now).items[0].unhealthy_on.is_empty();
+        |cluster: &TestCluster| !cluster[0].status(cluster.now).items[0].unhealthy_on.is_empty();
 
     cluster.run(MS(15_000));
     assert!(is_reported(&cluster));
@@ -161,7 +161,7 @@ fn a_freeze_of_the_checks_pauses_repairs() {
 
     for checks_pause in [true, false] {
         for at in 0..3 {
-            cluster.adopt(at, Config { checks_pause, ..Config::clone(cluster.nodes[at].config()) });
+            cluster.adopt(at, Config { checks_pause, ..Config::clone(cluster[at].config()) });
         }
         cluster.run(MS(10_000));
         assert_eq!(provider(&mut cluster).routed_to, (!checks_pause).then_some(0));
@@ -187,7 +187,7 @@ fn the_old_holder_keeps_the_item_during_a_slow_move_and_does_not_take_it_back() 
     cluster.run(MS(9000));
     let successor = acquirer(&cluster);
     assert_eq!(cluster.holders(), [0]);
-    let status = cluster.nodes[successor].status(cluster.now);
+    let status = cluster[successor].status(cluster.now);
     assert!(status.items[0].is_deferred(&status.node), "{:?}", status.items[0]);
     cluster.run(MS(3000));
     assert_eq!(cluster.holders(), [successor]);
@@ -227,7 +227,7 @@ fn waiting_counts_as_a_failure_only_after_the_timeout() {
     cluster.run(MS(19_000));
     let successor = acquirer(&cluster);
     let failures = |cluster: &TestCluster| {
-        cluster.nodes[successor].status(cluster.now).items[0].failure.as_ref().map(|failure| failure.failures)
+        cluster[successor].status(cluster.now).items[0].failure.as_ref().map(|failure| failure.failures)
     };
     assert_eq!(failures(&cluster), Some(0));
     cluster.run(MS(6000));

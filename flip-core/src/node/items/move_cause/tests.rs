@@ -23,7 +23,7 @@ fn causes(cluster: &mut TestCluster) -> Vec<Reason> {
 
 /// Returns the cause of the last arrival, as a server's history has it.
 fn remembered_cause(cluster: &TestCluster, at: usize) -> Option<Reason> {
-    let mut moves = cluster.nodes[at].parts.base.cx.history.moves.iter().rev();
+    let mut moves = cluster[at].parts.base.cx.history.moves.iter().rev();
     moves.find(|moved| moved.kind == MoveKind::Came)?.trigger
 }
 
@@ -91,9 +91,9 @@ fn an_outage_counts_from_the_death_and_not_from_the_verdict() {
     cluster.run(MS(5000));
 
     for at in 1..4 {
-        let mut moves = cluster.nodes[at].parts.base.cx.history.moves.iter();
+        let mut moves = cluster[at].parts.base.cx.history.moves.iter();
         let died = moves.find(|moved| moved.kind == MoveKind::Died).expect("it had the item").at;
-        assert_eq!(Some(died), cluster.nodes[at].failed_at(0));
+        assert_eq!(Some(died), cluster[at].failed_at(0));
         assert!(died.since(death).max(death.since(died)) < MS(200), "on server {at}");
     }
 }

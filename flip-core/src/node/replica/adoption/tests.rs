@@ -60,7 +60,7 @@ impl TestCluster {
     /// Returns the servers and items in the config that a node works with. Retired ones have a
     /// cross.
     fn names(&self, node: usize) -> (String, Vec<String>) {
-        let config = &self.hosts[node].config;
+        let config = self[node].config();
         let cross = |retired: bool| if retired { "+" } else { "" };
         let servers = config.servers.iter().map(|server| format!("{}{}", server.id, cross(server.retired)));
         let items = config.systems.iter().flat_map(|system| &system.items);
@@ -69,14 +69,14 @@ impl TestCluster {
     }
 
     fn lives(&self, node: usize) -> Vec<Liveness> {
-        self.nodes[node].view().iter().map(|record| record.life).collect()
+        self[node].view().iter().map(|record| record.life).collect()
     }
 
     /// Returns the states of the items on this node, by name.
     fn states_by_name(&self, node: usize) -> BTreeMap<String, ItemState> {
-        let status = self.nodes[node].status(self.now);
+        let status = self[node].status(self.now);
         let own = |item: &crate::report::status::ItemStatus| {
-            let here = item.holders.iter().find(|holder| holder.server == self.hosts[node].config.my().id);
+            let here = item.holders.iter().find(|holder| holder.server == self[node].config().my().id);
             here.map(|holder| (item.item.clone(), holder.state))
         };
         status.items.iter().filter_map(own).collect()
@@ -110,7 +110,7 @@ fn an_item_comes_and_the_others_are_not_touched() {
         [&(0, Event::ConfigChanged { what: what.clone() }), &(1, Event::ConfigChanged { what })]
     );
     assert_eq!((net.holders_of("x"), net.holders_of("y"), net.holders_of("z")), (vec![0], vec![1], vec![0]));
-    assert!(net.nodes.iter().all(|node| node.status(net.now).healthy()));
+    assert!(net.nodes().all(|node| node.status(net.now).healthy()));
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn an_item_that_is_held_goes_once_and_is_forgotten() {
     net.run(12 * SECOND);
     for node in 0..3 {
         assert_eq!(net.names(node).1, ["x", "z"], "{node}");
-        assert!(net.nodes[node].status(net.now).healthy());
+        assert!(net[node].status(net.now).healthy());
     }
 
     // The list is shorter, so the third item is the second one.
@@ -186,7 +186,7 @@ fn another_order_touches_nothing() {
     for _ in 0..20 {
         let seed = random.random();
         for node in 0..3 {
-            let mut config = (*net.hosts[node].config).clone();
+            let mut config = net[node].config().clone();
             shuffle(&mut config, seed);
             net.adopt(node, config);
             net.run(MS(random.random_range(0..400)));
@@ -235,7 +235,7 @@ fn shuffle(config: &mut Config, seed: u64) {
 
 /// Returns the status in a fixed order, without the parts that change with time.
 fn sorted(net: &TestCluster, node: usize) -> (Vec<String>, Vec<String>) {
-    let status = net.nodes[node].status(net.now);
+    let status = net[node].status(net.now);
     let mut members: Vec<_> = status
         .members
         .iter()
@@ -269,12 +269,12 @@ fn a_changed_item_is_released_in_its_old_form_and_acquired_in_the_new() {
     net.adopt(0, changed('a'));
     net.adopt(1, changed('b'));
     assert_eq!(net.ran(), [down(0, "x", Reason::Redefined)]);
-    assert_eq!(net.hosts[0].config.systems[0].items[0].own, None, "its down hook sees what it was");
-    assert_eq!(net.hosts[1].config.systems[0].items[0].own, own(), "nothing is here that could be otherwise");
+    assert_eq!(net[0].config().systems[0].items[0].own, None, "its down hook sees what it was");
+    assert_eq!(net[1].config().systems[0].items[0].own, own(), "nothing is here that could be otherwise");
     net.release_hooks();
     net.run(SECOND);
     assert_eq!(net.ran(), [alive(0, "x", Reason::Home)]);
-    assert_eq!(net.hosts[0].config.systems[0].items[0].own, own());
+    assert_eq!(net[0].config().systems[0].items[0].own, own());
     assert_eq!(net.holders_of("x"), [0]);
 
     // A setting of the whole system changes all items that are here. New items wait until those are
@@ -290,17 +290,17 @@ fn a_changed_item_is_released_in_its_old_form_and_acquired_in_the_new() {
     let mut ran = net.ran();
     ran.sort_by(|a, b| a.2.cmp(&b.2));
     assert_eq!(ran, [down(0, "x", Reason::Redefined), down(0, "z", Reason::Redefined)]);
-    assert!(net.hosts[0].config.systems[0].config.is_empty());
+    assert!(net[0].config().systems[0].config.is_empty());
     net.adopt(1, with('b', &["x", "y", "z", "q", "r"]));
     net.release_hooks();
     net.run(12 * SECOND);
-    assert!(net.hosts.iter().all(|host| host.config.systems[0].config.contains_key("dir")));
+    assert!(net.nodes().all(|node| node.config().systems[0].config.contains_key("dir")));
     let mut ran: Vec<_> = net.ran().into_iter().map(|(node, action, name, _)| (node, action, name)).collect();
     ran.sort_by(|a, b| (a.0, &a.2).cmp(&(b.0, &b.2)));
     let came = |node, name: &str| (node, HookAction::Alive, name.to_owned());
     let went = |node, name: &str| (node, HookAction::Down, name.to_owned());
     assert_eq!(ran, [came(0, "r"), came(0, "x"), came(0, "z"), came(1, "q"), went(1, "y"), came(1, "y")]);
-    assert!(net.nodes.iter().all(|node| node.status(net.now).healthy()));
+    assert!(net.nodes().all(|node| node.status(net.now).healthy()));
 }
 
 /// A new `on_daemon_death` applies to addresses that are up, with and without a limit.
@@ -359,7 +359,7 @@ fn a_server_comes_and_gets_its_share() {
     assert_eq!(ran, [(2, HookAction::Alive, "z".to_owned()), (0, HookAction::Down, "z".to_owned())]);
     for node in 0..3 {
         assert_eq!(net.lives(node), [Liveness::Up; 3]);
-        assert!(net.nodes[node].status(net.now).healthy());
+        assert!(net[node].status(net.now).healthy());
     }
 }
 
@@ -391,7 +391,7 @@ fn a_server_goes_with_its_items_handed_over() {
     for node in 0..2 {
         assert_eq!(net.names(node).0, "ab");
         assert_eq!(net.lives(node), [Liveness::Up; 2]);
-        assert!(net.nodes[node].status(net.now).healthy());
+        assert!(net[node].status(net.now).healthy());
     }
 }
 
@@ -405,7 +405,7 @@ fn a_server_that_goes_and_is_silent_is_given_up() {
         net.adopt(node, config("ab", me, &["x", "y", "z"]));
     }
     assert!(net.names(0).0 == "abc+" && net.ran().is_empty(), "what it has counts as held");
-    let patience = net.nodes[0].parts.base.cx.startup_grace() + net.hosts[0].config.timing.ping_timeout;
+    let patience = net[0].parts.base.cx.startup_grace() + net[0].config().timing.ping_timeout;
     net.run(patience + SECOND);
     assert_eq!((net.names(0).0.as_str(), net.names(1).0.as_str()), ("ab", "ab"));
     assert_eq!(net.ran(), [alive(0, "z", Reason::Failover)]);
@@ -416,7 +416,7 @@ fn a_change_during_a_case_does_not_stop_it() {
     let mut net = start("abcd", &["x", "y", "z", "w"], |_| {});
     net.run(SECOND);
     net.power_off(3);
-    while net.nodes[0].parts.base.members.cases.is_empty() {
+    while net[0].parts.base.members.cases.is_empty() {
         net.run(MS(5));
     }
     net.ran();
@@ -424,7 +424,7 @@ fn a_change_during_a_case_does_not_stop_it() {
         // The accused server has another position in this config.
         net.adopt(node, config("dabc", me, &["v", "x", "y", "z", "w"]));
     }
-    assert_eq!(net.nodes[0].parts.base.members.cases.keys().copied().collect::<Vec<_>>(), [0]);
+    assert_eq!(net[0].parts.base.members.cases.keys().copied().collect::<Vec<_>>(), [0]);
     net.run(SECOND);
     for node in 0..3 {
         assert_eq!(net.lives(node), [Liveness::Down, Liveness::Up, Liveness::Up, Liveness::Up]);
@@ -473,7 +473,7 @@ fn a_drain_and_a_departure_outlive_a_change() {
     }
     net.run(2 * SECOND);
     assert!(
-        net.nodes.iter().all(|node| node.parts.base.gossip.is_drained(&node.parts.base.cx, 1)),
+        net.nodes().all(|node| node.parts.base.gossip.is_drained(&node.parts.base.cx, 1)),
         "b stands where it stood"
     );
     assert!(net.holders_of("w") != [1] && net.holders_of("w").len() == 1);
@@ -519,7 +519,7 @@ fn with_other_voters_leases_continue_and_new_ones_wait() {
         assert!(net.now.since(began) < 10 * SECOND);
     }
     let waited = net.now.since(began);
-    let quarantine = crate::rules::lease::quarantine_duration(net.hosts[0].config.lease);
+    let quarantine = crate::rules::lease::quarantine_duration(net[0].config().lease);
     assert!(waited > quarantine - MS(300) && waited < quarantine + SECOND, "{waited:?} {quarantine:?}");
     assert_eq!(net.ran(), [alive(2, "z", Reason::Home)], "nothing else moved");
     assert_eq!((net.holders_of("x"), net.holders_of("y")), (vec![0], vec![1]));
@@ -680,7 +680,7 @@ fn another_isolation_policy_moves_nothing() {
             net.run(10 * SECOND);
             assert_eq!(net.ran(), [], "{release:?} {isolated:?}");
             assert_eq!((net.holders_of("x"), net.holders_of("y")), (vec![0], vec![1]));
-            let lease = net.nodes[0].status(net.now).items[0].lease_ms;
+            let lease = net[0].status(net.now).items[0].lease_ms;
             assert_eq!(lease.is_some_and(|left| left > 0), isolated == IsolationPolicy::Drop, "{lease:?}");
         }
     }
@@ -708,7 +708,7 @@ fn unchanged_checks_continue_and_new_ones_start() {
     });
     net.effects.check_answers.fill(CheckAnswer::Never);
     net.run(SECOND);
-    let probes = |net: &TestCluster| -> Vec<_> { net.nodes[0].status(net.now).items };
+    let probes = |net: &TestCluster| -> Vec<_> { net[0].status(net.now).items };
     for (node, me) in ['a', 'b'].into_iter().enumerate() {
         let mut config = config("ab", me, &["y", "x"]);
         config.systems[0].items[1].checks = vec![check("two"), check("one")];
@@ -720,7 +720,7 @@ fn unchanged_checks_continue_and_new_ones_start() {
     assert!(since[0] == 0 && since[1] >= 1000, "{since:?}");
     net.run(SECOND);
     assert_eq!(
-        net.nodes[0].parts.items.check_status(crate::base::id::ItemRef { system: 0, item: 1 }, net.now).len(),
+        net[0].parts.items.check_status(crate::base::id::ItemRef { system: 0, item: 1 }, net.now).len(),
         2
     );
 }
@@ -750,12 +750,12 @@ fn a_system_comes_and_goes() {
         net.adopt(node, with(me, false));
     }
     assert_eq!(net.ran(), [down(0, "s", Reason::Removed), down(1, "t", Reason::Removed)]);
-    let names: Vec<_> = net.hosts[0].config.systems.iter().map(|system| system.name.as_str()).collect();
+    let names: Vec<_> = net[0].config().systems.iter().map(|system| system.name.as_str()).collect();
     assert_eq!(names, ["test", "second"]);
-    assert!(net.hosts[0].config.my().systems == [0, 1], "whoever has something of it takes part in it");
+    assert!(net[0].config().my().systems == [0, 1], "whoever has something of it takes part in it");
     net.release_hooks();
     net.run(SECOND);
-    assert!(net.hosts.iter().all(|host| host.config.systems.len() == 1 && host.config.my().systems == [0]));
+    assert!(net.nodes().all(|node| node.config().systems.len() == 1 && node.config().my().systems == [0]));
     assert_eq!(net.states_by_name(0), BTreeMap::from([("x".to_owned(), ItemState::Active)]));
     assert_eq!(net.effects.overlaps, BTreeMap::new());
 }

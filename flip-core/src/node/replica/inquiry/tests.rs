@@ -21,7 +21,7 @@ fn file(id: &str, interface: &str, isolated: &str) -> String {
 /// Returns a cluster in which a holds the address, and the `lacking` hosts have no `ens3`.
 fn started(isolated: &str, lacking: &[usize]) -> TestCluster {
     let mut cluster = TestCluster::from_files(1, ["a", "b", "c"].map(|id| file(id, "eth0", isolated)).into());
-    cluster.effects.missing_interfaces.extend(lacking.iter().map(|at| (*at, "ens3")));
+    lacking.iter().for_each(|at| remove_interface(&mut cluster, *at, "ens3"));
     cluster.run(15 * SECOND);
     assert_eq!(cluster.holders_of(ADDRESS), [0]);
     cluster.effects.hooks.clear();
@@ -48,6 +48,10 @@ fn verified() -> ChangeOptions {
     mode(ChangeMode::ApplyAndVerify)
 }
 
+fn remove_interface(cluster: &mut TestCluster, at: usize, name: &'static str) {
+    cluster.machines[at].services.missing_interfaces.insert(name);
+}
+
 #[test]
 fn a_change_that_no_server_could_carry_out_is_refused_with_each_reason() {
     let forced = Command::ByForce(Box::new(set_interface("ens3")));
@@ -71,14 +75,14 @@ fn a_change_that_no_server_could_carry_out_is_refused_with_each_reason() {
 #[test]
 fn a_dry_run_changes_nothing() {
     let mut cluster = started("keep", &[1]);
-    let before = cluster.node(VOTER).catalog().expect("a catalog").digest();
+    let before = cluster[VOTER].catalog().expect("a catalog").digest();
 
     let effect = cluster.change(VOTER, reload("ens3"), mode(ChangeMode::DryRun)).unwrap();
     let warning = "warning: b cannot hold 10.0.0.50: no interface ens3";
     assert_eq!(effect, format!("would, on all servers, change system ip (config.interface); {warning}"));
 
     cluster.run(SECOND);
-    assert_eq!(cluster.node(VOTER).catalog().expect("a catalog").digest(), before);
+    assert_eq!(cluster[VOTER].catalog().expect("a catalog").digest(), before);
     assert_eq!(cluster.effects.hooks, []);
 }
 
@@ -99,7 +103,7 @@ fn a_silent_server_blocks_nothing_and_proves_nothing() {
 #[test]
 fn a_dead_holder_that_no_quorum_can_declare_down_blocks_no_forced_change() {
     let mut cluster = started("keep", &[]);
-    cluster.effects.missing_interfaces.extend([(1, "eth0")]);
+    remove_interface(&mut cluster, 1, "eth0");
     cluster.power_off(0);
     cluster.power_off(VOTER);
     cluster.run(30 * SECOND);
@@ -145,7 +149,7 @@ fn an_address_keeps_its_old_definition_until_the_new_one_works() {
     cluster.run(30 * SECOND);
 
     assert!(cluster.effects.hooks.iter().all(|(_, action, ..)| *action == HookAction::Announce));
-    let problem = cluster.node(0).status(cluster.now).items[0].local_problem().unwrap_or_default();
+    let problem = cluster[0].status(cluster.now).items[0].local_problem().unwrap_or_default();
     assert!(problem.contains("keeps its old definition"), "{problem}");
 
     // Meanwhile, other changes are possible.
@@ -153,10 +157,10 @@ fn an_address_keeps_its_old_definition_until_the_new_one_works() {
         .change(VOTER, edit(json!({"change_server": {"id": "a", "change": {"priority": 1}}})), verified())
         .unwrap();
 
-    cluster.effects.missing_interfaces.remove(&(0, "ens3"));
+    cluster.machines[0].services.missing_interfaces.clear();
     cluster.run(2 * SECOND);
     assert_eq!(cluster.holders_of(ADDRESS), [0]);
-    assert_eq!(cluster.node(0).config().systems[0].config["interface"], "ens3");
+    assert_eq!(cluster[0].config().systems[0].config["interface"], "ens3");
     assert!(cluster.effects.hooks.iter().any(|(at, action, ..)| (*at, *action) == (0, HookAction::Alive)));
 }
 
@@ -171,7 +175,7 @@ fn undoing_a_broken_definition_runs_no_hook() {
     cluster.run(15 * SECOND);
 
     assert!(cluster.effects.hooks.iter().all(|(_, action, ..)| *action == HookAction::Announce));
-    assert_eq!(cluster.node(VOTER).status(cluster.now).problem_summary(), None);
+    assert_eq!(cluster[VOTER].status(cluster.now).problem_summary(), None);
 }
 
 #[test]
@@ -224,14 +228,17 @@ fn a_reload_does_not_wait_for_hooks_while_another_file_waits() {
 fn at_a_first_start_the_file_wins_that_works() {
     for seed in 0..12 {
         let mut cluster = TestCluster::from_files(seed, Vec::new());
-        cluster.effects.missing_interfaces.extend([(0, "ens3"), (1, "ens3")]);
         for (id, interface) in [("a", "eth0"), ("b", "eth0"), ("c", "ens3")] {
-            cluster.add_daemon(file(id, interface, "drop"));
+            let at = cluster.add_host_with_file(file(id, interface, "drop"));
+            if interface != "ens3" {
+                remove_interface(&mut cluster, at, "ens3");
+            }
+            cluster.start(at);
             cluster.run(MS(seed % 3 * 10));
         }
         cluster.run(30 * SECOND);
 
-        assert_eq!(cluster.node(0).config().systems[0].config["interface"], "eth0", "seed {seed}");
+        assert_eq!(cluster[0].config().systems[0].config["interface"], "eth0", "seed {seed}");
         assert_eq!(cluster.holders_of(ADDRESS).len(), 1, "seed {seed}");
     }
 }
@@ -240,7 +247,7 @@ fn at_a_first_start_the_file_wins_that_works() {
 fn a_start_with_a_file_that_cannot_work_leaves_the_cluster_as_it_is() {
     let mut cluster = started("keep", &[0, 1]);
     cluster.stop(VOTER);
-    cluster.hosts[VOTER].file = file("c", "ens3", "keep");
+    cluster.machines[VOTER].file = file("c", "ens3", "keep");
     cluster.start(VOTER);
     cluster.run(15 * SECOND);
 

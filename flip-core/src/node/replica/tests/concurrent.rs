@@ -18,12 +18,12 @@ fn item(name: &str) -> CatalogKey {
 
 impl TestCluster {
     fn catalog(&self, at: usize) -> &Catalog {
-        self.node(at).catalog().expect("it has one")
+        self[at].catalog().expect("it has one")
     }
 
     /// Returns an entry, after checking that all servers agree and have stopped writing.
     fn settled(&mut self, key: &CatalogKey) -> Value {
-        self.network.loss = 0.0;
+        self.network.loss_percent = 0;
         self.heal();
         self.run(SECOND * 10);
         let digest = self.catalog(0).digest();
@@ -33,7 +33,7 @@ impl TestCluster {
     }
 
     fn homes(&self) -> Vec<usize> {
-        placement::homes(self.node(0).config(), 0)
+        placement::homes(self[0].config(), 0)
     }
 }
 
@@ -71,7 +71,7 @@ fn no_acknowledged_key_is_lost_in_partitions_and_restarts() {
         cluster.run(SECOND);
         cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
         let name = if seed % 2 == 0 { "x" } else { "z" };
-        cluster.network.loss = [0.0, 0.1, 0.3][seed as usize % 3];
+        cluster.network.loss_percent = [0, 10, 30][seed as usize % 3];
         let mut asked = Vec::new();
         for step in 0..50 {
             let at = cluster.rng.random_range(0..3);
@@ -213,7 +213,7 @@ fn servers_that_are_added_at_once_get_even_shares() {
     for seed in 0..testing::seeds(18) {
         let mut cluster = sharded(seed);
         let before = cluster.homes();
-        cluster.network.loss = [0.0, 0.2][seed as usize % 2];
+        cluster.network.loss_percent = [0, 20][seed as usize % 2];
         if seed % 3 == 0 {
             cluster.cut_off(&[2]);
         }

@@ -26,23 +26,23 @@ fn a_server_joins_with_its_id_the_key_and_an_address() {
     assert!(own.is_empty() && catalog.is_complete());
     let state = catalog::load_at_start(&own, &local, Some(catalog)).expect("a config");
     assert_eq!(state.config.my().addr, "10.0.0.4:2200".parse().expect("an address"));
-    assert_eq!(state.config.content_hash(), cluster.node(0).config().content_hash());
+    assert_eq!(state.config.content_hash(), cluster[0].config().content_hash());
     assert_eq!(state.config.log_level, config::LogLevel::Debug);
-    assert_eq!(state.catalog.digest(), cluster.node(0).catalog().expect("it has one").digest());
+    assert_eq!(state.catalog.digest(), cluster[0].catalog().expect("it has one").digest());
     let reported = |(at, event): &(usize, Event)| {
         *at == 0
             && matches!(event, Event::Asked { by, what, result: Ok(_), .. } if by == "server d" && what == "join")
     };
     assert!(cluster.events.iter().any(reported), "{:?}", cluster.events);
     // Without its state dir, it asks again, and the catalog need not change.
-    let before = cluster.node(0).catalog().map(Catalog::count);
+    let before = cluster[0].catalog().map(Catalog::count);
     joiner.again([2; 16]);
     cluster.join(2, &mut joiner).expect("it is one of them");
     cluster.run(SECOND);
-    assert_eq!(cluster.node(0).catalog().map(Catalog::count), before);
+    assert_eq!(cluster[0].catalog().map(Catalog::count), before);
     // A file without settings for the cluster can be read again, too.
-    let at = cluster.add_host_with_file(text.clone(), None);
-    cluster.hosts[at].disk.set_catalog(&state.catalog);
+    let at = cluster.add_host_with_file(text.clone());
+    cluster.machines[at].disk.set_catalog(&state.catalog);
     cluster.start(at);
     let reload = Command::File { text: text.replace("debug", "error"), scripts: Vec::new() };
     let reply = cluster.command(at, reload).expect("it is good");
@@ -70,13 +70,16 @@ fn a_refused_join_gets_the_reason() {
             true,
         ),
     ] {
+        // After some silence of b, its address might become free.
+        cluster.run_until(|cluster| cluster[0].parts.base.members.last_heard(1) == Some(cluster.now));
         let (file, _) = joining(id, bind, rest);
         let (why, again) = cluster.join(0, &mut attempt_of(&file, [2; 16])).expect_err(expected);
         assert!(why.contains(expected), "{why}");
         assert_eq!(again, time_mends, "{why}");
         cluster.run(SECOND * 100);
     }
-    let (other, _) = joining("d", "10.0.0.4", r#", "key": "another key than the cluster has""#);
+    let (mut other, _) = joining("d", "10.0.0.4", "");
+    other.config.key = crate::config::ClusterKey([4; 32]);
     let frame = attempt_of(&other, [3; 16]).question([1; 24]);
     assert!(cluster.request(0, &frame).is_none(), "who has another key learns nothing");
     let (other, _) = joining("d", "10.0.0.4", r#", "cluster_id": "other""#);
@@ -99,13 +102,13 @@ fn a_server_that_is_entered_in_advance_costs_no_quorum() {
         "{reply:?}"
     );
     cluster.run(SECOND * 5);
-    assert!(cluster.node(0).has_quorum() && cluster.held(0) == ["x", "y"]);
+    assert!(cluster[0].has_quorum() && cluster.held(0) == ["x", "y"]);
     cluster.answer(0, r#"[{"remove_server": {"id": "b"}}]"#).expect("the typo can be undone");
     let text = daemon_file("abc", "a", 2, "\"x\"");
     let requester = cluster.ask(0, Command::File { text, scripts: Vec::new() });
     cluster.run(SECOND * 5);
     assert!(cluster.responses[&requester].is_ok(), "{:?}", cluster.responses[&requester]);
-    assert!(cluster.node(0).has_quorum() && cluster.held(0) == ["x"], "a file announces servers, too");
+    assert!(cluster[0].has_quorum() && cluster.held(0) == ["x"], "a file announces servers, too");
 }
 
 /// Item `x` needs a lease from each majority, and there is always one.
@@ -124,15 +127,15 @@ fn servers_join_one_by_one_and_no_lease_is_lost() {
             cluster.run(MS(10));
             let holders = (0..cluster.hosts.len()).filter(|at| cluster.held(*at).contains(&"x".to_owned()));
             assert_eq!(holders.count(), 1, "{id} joins, at {:?}", cluster.now);
-            assert!(cluster.node(0).has_quorum(), "{id} joins");
+            assert!(cluster[0].has_quorum(), "{id} joins");
         }
-        assert_eq!(cluster.node(0).config().voters.len(), voters, "{id} joined");
+        assert_eq!(cluster[0].config().voters.len(), voters, "{id} joined");
     }
     // The last one has no vote, until another one is removed.
     let removal = Command::from_edits(vec![Edit::RemoveServer { id: "b".into() }], false);
     cluster.command(0, removal).expect("two others agree");
     cluster.run(SECOND * 15);
-    let config = cluster.node(0).config();
+    let config = cluster[0].config();
     let voters: Vec<_> = config.voters.iter().map(|voter| &config.servers[*voter].id[..]).collect();
     assert_eq!(voters, ["a", "c", "d"]);
 }
@@ -154,7 +157,7 @@ fn waits_for_votes(mut cluster: TestCluster, problem: &str) {
     cluster.add_joiner(0);
     cluster.add_joiner(0);
     cluster.run(SECOND);
-    let troubles = |cluster: &TestCluster| cluster.node(0).status(cluster.now).problem_summary();
+    let troubles = |cluster: &TestCluster| cluster[0].status(cluster.now).problem_summary();
     let first = troubles(&cluster).unwrap_or_default();
     assert!(first.contains(problem), "{first}");
     let end = cluster.now + SECOND * 30;
@@ -162,7 +165,7 @@ fn waits_for_votes(mut cluster: TestCluster, problem: &str) {
         assert!(cluster.now < end, "{troubles}");
         cluster.run(MS(10));
     }
-    assert_eq!(cluster.node(0).config().voters.len(), 3);
+    assert_eq!(cluster[0].config().voters.len(), 3);
 }
 
 #[test]
@@ -175,9 +178,9 @@ fn servers_that_join_and_die_cost_the_others_no_quorum() {
         cluster.join(at % 3, &mut attempt_of(&file, attempt)).expect("taken in");
     }
     cluster.run(SECOND * 5);
-    let config = cluster.node(0).config();
+    let config = cluster[0].config();
     assert_eq!((config.servers.len(), config.voters.len(), config.quorum), (7, 3, 2));
-    assert!(cluster.node(0).has_quorum());
+    assert!(cluster[0].has_quorum());
 }
 
 #[test]

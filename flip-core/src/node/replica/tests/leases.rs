@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{Disk, SECOND, TestCluster, TestProtocol, host_ip};
+use super::{Disk, SECOND, SimProtocol, TestCluster, host_ip};
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::io::Command;
@@ -38,14 +38,14 @@ fn file(id: &str, version: u64, lease: Duration, items: &str) -> String {
 
 /// Returns a cluster in which `a` holds the address.
 fn cluster(seed: u64, lease: Duration, items: &str) -> TestCluster {
-    cluster_with(TestProtocol::Agreement, seed, lease, items)
+    cluster_with(SimProtocol::Agreement, seed, lease, items)
 }
 
-fn cluster_with(protocol: TestProtocol, seed: u64, lease: Duration, items: &str) -> TestCluster {
+fn cluster_with(protocol: SimProtocol, seed: u64, lease: Duration, items: &str) -> TestCluster {
     let files = ["a", "b", "c"].map(|id| file(id, 1, lease, items));
     let mut cluster = TestCluster::with_protocol(seed, protocol, files.to_vec());
     cluster.run(quarantine_duration(lease) + SECOND * 2);
-    assert!(has_address(cluster.node(0)));
+    assert!(has_address(&cluster[0]));
     cluster
 }
 
@@ -61,7 +61,7 @@ fn has_address(node: &Node) -> bool {
 /// Cuts `a` off. Returns for how long it may keep the address.
 fn cut_off_holder(cluster: &mut TestCluster) -> Duration {
     cluster.suspend(0);
-    let node = cluster.node(0);
+    let node = &cluster[0];
     let deadline = node.parts.base.leases.lease_deadline(&node.parts.base.cx, ItemRef { system: 0, item: 0 });
     deadline.expect("a lease").since(cluster.now)
 }
@@ -69,7 +69,7 @@ fn cut_off_holder(cluster: &mut TestCluster) -> Duration {
 /// Runs until `b` or `c` has the address, and returns how long that took.
 fn time_until_taken(cluster: &mut TestCluster, what: &str) -> Duration {
     let start = cluster.now;
-    while !cluster.running().any(|at| at > 0 && has_address(cluster.node(at))) {
+    while !cluster.running().any(|at| at > 0 && has_address(&cluster[at])) {
         assert!(cluster.now.since(start) < SECOND * 30, "{what}: no server takes the address");
         cluster.run(TICK);
     }
@@ -116,7 +116,7 @@ fn a_moved_address_waits_for_the_lease_of_a_holder_that_is_cut_off() {
                     cluster.power_off(1);
                     cluster.start(1);
                 }
-                cluster.network.loss = if seed == 1 { 0.1 } else { 0.0 };
+                cluster.network.loss_percent = if seed == 1 { 10 } else { 0 };
                 let waited = time_until_taken(&mut cluster, &what);
                 assert!(cluster.now >= end, "{what}: {:?} too early", end.since(cluster.now));
                 assert!(waited < LEASE + SECOND * 3, "{what}: {waited:?}");
@@ -126,9 +126,9 @@ fn a_moved_address_waits_for_the_lease_of_a_holder_that_is_cut_off() {
                 cluster.run(TICK * 5);
                 for _ in 0..200 {
                     cluster.run(TICK);
-                    assert!(!has_address(cluster.node(0)), "{what}");
+                    assert!(!has_address(&cluster[0]), "{what}");
                 }
-                assert!(cluster.nodes.iter().any(has_address), "{what}");
+                assert!(cluster.nodes().any(has_address), "{what}");
             }
         }
     }
@@ -157,7 +157,7 @@ fn a_moved_address_follows_its_release_at_once() {
                 let mut cluster = cluster(editor as u64, LEASE, before);
                 cluster.edit(editor, &format!("[{}]", edits.join(",")));
                 let waited = time_until_taken(&mut cluster, &what);
-                assert!(!has_address(cluster.node(0)), "{what}");
+                assert!(!has_address(&cluster[0]), "{what}");
                 assert!(waited < SECOND * 3 / 2, "{what}: {waited:?}");
             }
         }
@@ -171,15 +171,15 @@ fn a_holder_with_the_old_config_keeps_the_address_alone() {
         for (index, (before, edits)) in moves(isolated).into_iter().enumerate() {
             let what = format!("{isolated}, move {index}");
             let mut cluster = cluster(2, LEASE, before);
-            cluster.hosts[0].disk.is_full = true;
+            cluster.set_disk_full(0, true);
             cluster.edit(1, &format!("[{}]", edits.join(",")));
             for _ in 0..1000 {
                 cluster.run(TICK);
-                assert!(cluster.nodes.iter().filter(|node| has_address(node)).count() < 2, "{what}");
+                assert!(cluster.nodes().filter(|node| has_address(node)).count() < 2, "{what}");
             }
-            cluster.hosts[0].disk.is_full = false;
+            cluster.set_disk_full(0, false);
             time_until_taken(&mut cluster, &what);
-            assert!(!has_address(cluster.node(0)), "{what}");
+            assert!(!has_address(&cluster[0]), "{what}");
         }
     }
 }
@@ -190,7 +190,7 @@ fn one_address_on_two_interfaces_has_two_leases() {
     let mut cluster = cluster(1, LEASE, PLAIN);
     cluster.edit(1, &format!(r#"[{{"set_item": {{"system": "ip", "value": {second}}}}}]"#));
     assert!(time_until_taken(&mut cluster, "two interfaces") < SECOND);
-    assert!(has_address(cluster.node(0)));
+    assert!(has_address(&cluster[0]));
 }
 
 /// With their addresses, the claims need several datagrams. The largest group names none.
@@ -212,29 +212,29 @@ fn a_voter_with_an_old_disk_waits_for_the_longest_lease() {
         for seed in 0..3 {
             // With the agreement, a new disk has no vote, so b and c would be no quorum.
             let is_lost = how.starts_with("lost");
-            let protocol = if is_lost { TestProtocol::Legacy } else { TestProtocol::Agreement };
+            let protocol = if is_lost { SimProtocol::Legacy } else { SimProtocol::Agreement };
             let mut cluster = cluster_with(protocol, seed, short, PLAIN);
             cluster.run(SECOND * 2);
-            let snapshot = cluster.hosts[1].disk.clone();
+            let snapshot = cluster.machines[1].disk.clone();
             cluster.ask(0, Command::File { text: file("a", 2, long, PLAIN), scripts: Vec::new() });
             for _ in 0..300 {
                 cluster.run(TICK);
-                assert!(has_address(cluster.node(0)), "a longer lease is no reason for a quarantine");
-                assert!(cluster.node(1).parts.base.leases.quarantine_remaining(cluster.now).is_zero());
+                assert!(has_address(&cluster[0]), "a longer lease is no reason for a quarantine");
+                assert!(cluster[1].parts.base.leases.quarantine_remaining(cluster.now).is_zero());
             }
             cluster.power_off(0);
             cluster.power_off(1);
-            cluster.hosts[1].disk = if is_lost { Disk::default() } else { snapshot };
+            cluster.machines[1].disk = if is_lost { Disk::EMPTY } else { snapshot };
             if how == "snapshot" {
-                cluster.hosts[1].file = file("b", 2, long, PLAIN);
+                cluster.machines[1].file = file("b", 2, long, PLAIN);
             }
             cluster.start(1);
             let end = cluster.now + quarantine_duration(long);
             if how == "lost and cut off" {
-                cluster.network.loss = 1.0;
+                cluster.network.loss_percent = 100;
                 cluster.run(SECOND * 7);
             }
-            cluster.network.loss = 0.1;
+            cluster.network.loss_percent = 10;
             time_until_taken(&mut cluster, how);
             assert!(
                 (end..end + SECOND * 3).contains(&cluster.now),
@@ -252,8 +252,8 @@ fn a_restart_with_a_short_lease_is_not_slower() {
     let mut cluster = TestCluster::from_files(1, files.to_vec());
     cluster.run(SECOND * 7);
     cluster.power_off(1);
-    cluster.hosts[1].disk.node.longest_lease = Some(short);
+    cluster.machines[1].disk.lease = Some(short);
     cluster.start(1);
     cluster.run(quarantine_duration(short));
-    assert!(cluster.node(1).parts.base.leases.quarantine_remaining(cluster.now).is_zero());
+    assert!(cluster[1].parts.base.leases.quarantine_remaining(cluster.now).is_zero());
 }

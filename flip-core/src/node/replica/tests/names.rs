@@ -8,14 +8,14 @@ use crate::wire::message::FeatureVersion;
 impl TestCluster {
     /// Lets time pass, in which the name of c resolves on a alone. Returns the number of lookups.
     fn run_with_dns(&mut self, seconds: u32, address: &str) -> usize {
-        self.network.dns.insert("c.example.net".into(), vec![address.parse().expect("an address")]);
-        self.hosts[1..].iter_mut().for_each(|host| host.has_dns = false);
+        self.dns.names.insert("c.example.net".into(), vec![address.parse().expect("an address")]);
+        self.hosts[1..].iter_mut().for_each(|host| host.lacks_dns = true);
         self.run(SECOND * seconds);
-        self.network.lookups.len()
+        self.effects.lookups.len()
     }
 
     fn address(&self, at: usize, of: usize) -> String {
-        self.node(at).status(self.now).members[of].address.clone()
+        self[at].status(self.now).members[of].address.clone()
     }
 }
 
@@ -29,25 +29,25 @@ fn all_agree_on_a_name_whatever_they_find() {
     cluster.answer(0, NAMED).expect("acknowledged");
     assert!(cluster.run_with_dns(5, "10.0.0.3") >= 2);
     assert!(cluster.is_one() && cluster.all_up());
-    let found: Vec<_> = (0..3).map(|at| cluster.node(at).config().servers[2].is_resolved()).collect();
+    let found: Vec<_> = (0..3).map(|at| cluster[at].config().servers[2].is_resolved()).collect();
     assert_eq!(found, [true, false, true], "b gets no answer, and c knows where it is");
     assert!((0..3).all(|at| cluster.address(at, 2) == "10.0.0.3:2200"));
 
     // A later edit composes the config anew, and the answers stay.
     cluster.answer(1, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
     cluster.run(SECOND);
-    assert!(cluster.is_one() && cluster.node(0).config().servers[2].is_resolved());
+    assert!(cluster.is_one() && cluster[0].config().servers[2].is_resolved());
 
     // Nobody writes an address over the name when the server moves.
     cluster.power_off(2);
     cluster.run(SECOND * 3);
-    cluster.hosts[2].ip = "10.0.0.9".parse().expect("an address");
+    cluster.machines[2].addr.set_ip("10.0.0.9".parse().expect("an address"));
     cluster.start(2);
     cluster.run_with_dns(20, "10.0.0.9");
     assert!(cluster.is_one() && cluster.all_up(), "{:?}", cluster.events.last());
     for at in 0..3 {
         assert_eq!(cluster.address(at, 2), "10.0.0.9:2200");
-        assert_eq!(cluster.node(at).config().servers[2].written(), "c.example.net");
+        assert_eq!(cluster[at].config().servers[2].written(), "c.example.net");
     }
 }
 
@@ -55,7 +55,7 @@ fn all_agree_on_a_name_whatever_they_find() {
 fn a_name_waits_until_all_servers_can_read_it() {
     let mut cluster = TestCluster::daemons(32, "abc");
     cluster.run(SECOND * 2);
-    let base = &mut cluster.nodes[0].parts.base;
+    let base = &mut cluster[0].parts.base;
     base.members.on_feature_version(
         &mut base.cx,
         1,
@@ -63,8 +63,8 @@ fn a_name_waits_until_all_servers_can_read_it() {
     );
     let why = cluster.answer(0, NAMED).expect_err("b cannot read it");
     assert!(why.contains("b runs an older release, which cannot look up c.example.net"), "{why}");
-    let text = cluster.hosts[0].file.replace("10.0.0.3", "c.example.net");
-    assert_ne!(text, cluster.hosts[0].file);
+    let text = cluster.machines[0].file.replace("10.0.0.3", "c.example.net");
+    assert_ne!(text, cluster.machines[0].file);
     let requester = cluster.ask(0, Command::File { text, scripts: Vec::new() });
     cluster.run(SECOND);
     assert_eq!(cluster.responses[&requester], Err(why), "a file has to wait too");
@@ -81,7 +81,7 @@ fn a_name_waits_until_all_servers_can_read_it() {
 fn forget_after_waits_until_all_servers_can_read_it() {
     let mut cluster = legacy(33, "abc");
     cluster.run(SECOND * 2);
-    let text = cluster.hosts[0].file.replacen('{', r#"{"forget_after": 30000, "#, 1);
+    let text = cluster.machines[0].file.replacen('{', r#"{"forget_after": 30000, "#, 1);
     let requester = cluster.ask(0, Command::File { text, scripts: Vec::new() });
     cluster.run(SECOND);
     let why = cluster.responses[&requester].clone().expect_err("the others do not agree on their voters");
@@ -92,7 +92,7 @@ fn forget_after_waits_until_all_servers_can_read_it() {
 fn so_does_a_key_in_an_edit_but_not_its_removal() {
     let mut cluster = legacy(34, "abc");
     cluster.run(SECOND * 2);
-    let system = cluster.nodes[0].config().systems[0].name.clone();
+    let system = cluster[0].config().systems[0].name.clone();
     let edit = |value: &str| {
         format!(r#"[{{"change_system": {{"name": "{system}", "change": {{"observe_interval": {value}}}}}}}]"#)
     };

@@ -33,8 +33,7 @@ fn with_a_quorum_of_one_an_edit_needs_the_peer_only_while_that_is_up() {
     assert!(done.contains("mature") && done.contains("warning: until b"), "{done}");
 
     cluster.start(1);
-    cluster
-        .run_until(|cluster| cluster.is_running(1) && cluster.node(1).config().systems[0].items.len() == 3);
+    cluster.run_until(|cluster| cluster.is_running(1) && cluster[1].config().systems[0].items.len() == 3);
 }
 
 #[test]
@@ -56,7 +55,7 @@ fn the_status_names_the_command_that_gives_a_third_server_its_vote() {
         [(r#""voters": ["a", "b"]"#, false), (r#""voters": ["a", "b"], "quorum": 1"#, true)]
     {
         let mut cluster = started("abc", keys);
-        let status = cluster.node(0).status(cluster.now);
+        let status = cluster[0].status(cluster.now);
         assert!(status.hints.iter().any(|hint| hint.contains(REMEDY)), "{:?}", status.hints);
         let problem = status.problem_summary();
         assert_eq!(problem.as_ref().is_none_or(|it| !it.contains(REMEDY)), can_fail_over, "{problem:?}");

@@ -1,6 +1,7 @@
 //! Servers that are not where the config says.
 
 use super::{Disk, SECOND, TestCluster};
+use crate::interface::StopReason;
 use crate::io::Command;
 use crate::rules::view::Liveness;
 
@@ -12,12 +13,12 @@ impl TestCluster {
 
     /// Returns whether all servers hear each other.
     fn is_whole(&self) -> bool {
-        let whole = |at: usize| self.node(at).view().iter().all(|record| record.life == Liveness::Up);
-        (0..3).all(|at| whole(at) && self.node(at).has_quorum())
+        let whole = |at: usize| self[at].view().iter().all(|record| record.life == Liveness::Up);
+        (0..3).all(|at| whole(at) && self[at].has_quorum())
     }
 
     fn addresses(&self, at: usize) -> Vec<String> {
-        self.node(at).config().servers.iter().map(|server| server.addr.to_string()).collect()
+        self[at].config().servers.iter().map(|server| server.addr.to_string()).collect()
     }
 }
 
@@ -32,7 +33,7 @@ fn two_of_three_servers_that_moved_are_found() {
         for (at, new) in [(1, "10.0.0.12"), (2, "10.0.0.13")] {
             cluster.move_host(at, new);
             if lost {
-                cluster.hosts[at].disk = Disk::default();
+                cluster.machines[at].disk = Disk::EMPTY;
             }
         }
         [1, 2].into_iter().for_each(|at| cluster.start(at));
@@ -67,7 +68,7 @@ fn all_servers_that_moved_are_found() {
     (0..3).for_each(|at| cluster.power_off(at));
     for (at, new) in ["10.8.0.1", "10.8.0.2", "10.8.0.3"].into_iter().enumerate() {
         cluster.move_host(at, new);
-        cluster.hosts[at].disk.membership.members = vec!["10.8.0.1:2200".parse().expect("an address")];
+        cluster.machines[at].disk.members = vec!["10.8.0.1:2200".parse().expect("an address")];
     }
     (0..3).for_each(|at| cluster.start(at));
     cluster.run(SECOND * 10);
@@ -85,11 +86,11 @@ fn an_older_release_is_asked_to_change_the_configured_address() {
     cluster.power_off(2);
     cluster.run(SECOND * 2);
     cluster.move_host(2, "10.0.0.33");
-    cluster.network.loss = 1.0;
+    cluster.network.loss_percent = 100;
     cluster.start(2);
     cluster.run(SECOND * 10);
     assert_eq!(cluster.addresses(0)[2], "10.0.0.33:2200");
-    cluster.network.loss = 0.0;
+    cluster.network.loss_percent = 0;
     cluster.run(SECOND * 4);
     assert!(cluster.is_whole());
 }
@@ -99,7 +100,7 @@ fn an_older_release_is_asked_to_change_the_configured_address() {
 fn another_port_in_the_config_counts_when_the_daemon_listens_there() {
     let mut cluster = TestCluster::daemons(24, "abc");
     cluster.run(SECOND * 2);
-    let text = cluster.hosts[0].file.replace("\"version\": 1", "\"version\": 2");
+    let text = cluster.machines[0].file.replace("\"version\": 1", "\"version\": 2");
     let text = text.replace("\", \"systems\"", "\", \"port\": 2300, \"systems\"");
     let requester = cluster.ask(0, Command::File { text: text.clone(), scripts: Vec::new() });
     cluster.run(SECOND * 5);
@@ -129,9 +130,9 @@ fn another_port_in_the_config_counts_when_the_daemon_listens_there() {
 fn a_second_daemon_elsewhere_has_not_moved() {
     let mut cluster = TestCluster::daemons(25, "abc");
     cluster.run(SECOND * 2);
-    cluster.add_daemon(cluster.hosts[2].file.replace("10.0.0.3", "10.0.0.33"));
+    cluster.add_daemon(cluster.machines[2].file.replace("10.0.0.3", "10.0.0.33"));
     cluster.run(SECOND * 2);
-    assert!(cluster.node(3).is_leaving(), "it gives way");
+    assert_eq!(cluster.stops, [(3, StopReason::Duplicate(cluster.addr(2)))], "it gives way");
     assert!(cluster.is_whole());
     assert_eq!(cluster.addresses(0)[2], "10.0.0.3:2200");
 }

@@ -21,8 +21,8 @@ fn a_restart_during_edits_forgets_nothing() {
         let mut cluster = TestCluster::daemons(seed, "abc");
         cluster.run(SECOND);
         cluster.answer(1, ADD_KEPT).expect("acknowledged");
-        cluster.network.reply_delay = Duration::from_millis(1000);
-        cluster.network.loss = 0.2;
+        cluster.tap.reply_delay = Duration::from_millis(1000);
+        cluster.network.loss_percent = 20;
         for restart in 0..12 {
             for edit in [ADD_OTHER, REMOVE_OTHER].repeat(3) {
                 cluster.edit(1, edit);
@@ -33,8 +33,8 @@ fn a_restart_during_edits_forgets_nothing() {
             cluster.power_off(0);
             cluster.start(0);
         }
-        cluster.network.loss = 0.0;
-        cluster.network.reply_delay = Duration::ZERO;
+        cluster.network.loss_percent = 0;
+        cluster.tap.reply_delay = Duration::ZERO;
         cluster.run(SECOND * 10);
         assert!(cluster.is_one(), "seed {seed}");
         let hints: Vec<_> = (0..3).flat_map(|at| cluster.hints(at)).collect();
@@ -51,10 +51,10 @@ fn a_server_that_lost_an_entry_reports_which_one() {
         cluster.answer(1, edit).expect("acknowledged");
     }
     cluster.run(SECOND * 5);
-    let mut damaged = cluster.node(0).catalog().expect("it has one").clone();
+    let mut damaged = cluster[0].catalog().expect("it has one").clone();
     damaged.purge(&CatalogKey::Item("job".into(), "kept".into()), 0);
     cluster.power_off(0);
-    cluster.hosts[0].disk.set_catalog(&damaged);
+    cluster.machines[0].disk.set_catalog(&damaged);
     cluster.start(0);
     cluster.run(SECOND * 5);
     let hints = cluster.hints(0).join("\n");
@@ -84,7 +84,7 @@ fn a_server_can_remove_itself_beside_any_other_edit() {
             for _ in 0..20 {
                 cluster.run(Duration::from_millis(4));
                 cluster.edit(at, ADD_OTHER);
-                assert_eq!(cluster.node(at).status(cluster.now).node, id);
+                assert_eq!(cluster[at].status(cluster.now).node, id);
             }
             cluster.run(SECOND * 4);
             assert!(cluster.responses[&removal].is_ok(), "{id}, {other}: {:?}", cluster.responses[&removal]);

@@ -29,7 +29,7 @@ impl TestCluster {
     }
 
     fn start_without_disk(&mut self, at: usize) {
-        self.hosts[at].disk = Disk::default();
+        self.machines[at].disk = Disk::EMPTY;
         self.start(at);
     }
 
@@ -49,9 +49,9 @@ impl TestCluster {
         let (file, text) = joining(id, &host_ip(at).to_string(), r#", "systems": ["job"]"#);
         let attempt = self.rng.random();
         let catalog = self.join(via, &mut attempt_of(&file, attempt))?;
-        self.hosts[at].file = text;
-        self.hosts[at].disk = Disk::default();
-        self.hosts[at].disk.set_catalog(&catalog);
+        self.machines[at].file = text;
+        self.machines[at].disk = Disk::EMPTY;
+        self.machines[at].disk.set_catalog(&catalog);
         self.start(at);
         Ok(())
     }
@@ -69,7 +69,7 @@ fn a_founder_without_its_disk_finds_its_cluster() {
             cluster.power_off(0)
         }
         cluster.run(SECOND * 12);
-        cluster.network.loss = 0.1;
+        cluster.network.loss_percent = 10;
         cluster.start_without_disk(0);
         if seed % 4 == 1 {
             // An edit makes a server that is alone take its catalog for complete.
@@ -78,7 +78,7 @@ fn a_founder_without_its_disk_finds_its_cluster() {
         cluster.edit(2, r#"[{"remove_item": {"system": "job", "item": "z"}}]"#);
         cluster.run_with_one_holder(SECOND * 5);
         assert_eq!(cluster.voters(0), "abc", "seed {seed}");
-        cluster.network.loss = 0.0;
+        cluster.network.loss_percent = 0;
         cluster.run_with_one_holder(SECOND * 10);
         assert!(cluster.is_one() && !cluster.items(0).contains(&"z".to_owned()), "seed {seed}");
     }
@@ -148,13 +148,13 @@ fn replayed_greetings_change_nothing_and_draw_no_more_than_they_have() {
     // This is how release a547dcd greets.
     let mut body = Vec::new();
     Message::Ping(Ping { nonce: 1 << 30, generation: 1 << 40, facts: 1, config: 1 << 30 }).encode(&mut body);
-    let greeting = cluster.nodes[1].parts.seal_for(0, body);
+    let greeting = cluster[1].parts.seal_for(0, body);
     cluster.power_off(0);
     cluster.cut_off(&[0]);
     cluster.start_without_disk(0);
     cluster.run(SECOND / 10);
     let now = cluster.now;
-    let node = &mut cluster.nodes[0];
+    let node = &mut cluster[0];
     let (before, mut drawn) = (node.parts.fingerprint(), Vec::new());
     for n in 1..=200 {
         let from = SocketAddr::from(([10, 9, 9, n], 2200));
@@ -217,7 +217,7 @@ fn a_joining_server_replaces_one_that_is_gone_at_its_address() {
             cluster.run_with_one_holder(SECOND * 25);
             let found = (cluster.voters(0), cluster.servers(at).len());
             assert_eq!(found, (voters.to_owned(), count), "{founders} {others} {leaves}");
-            assert!(cluster.is_one() && cluster.node(0).view().all_up(), "{founders} {others} {leaves}");
+            assert!(cluster.is_one() && cluster[0].view().all_up(), "{founders} {others} {leaves}");
         }
     }
 }
@@ -247,14 +247,14 @@ fn servers_that_left_are_seldom_called_and_found_at_once() {
         cluster.answer(0, r#"[{"remove_item": {"system": "job", "item": "x"}}]"#).expect("acknowledged");
         (7..13).for_each(|at| cluster.shut_down(at));
         cluster.run(SECOND * 5);
-        cluster.network.record.clear();
+        cluster.tap.record.clear();
         cluster.run(SECOND * 60);
         let gone: Vec<_> = (7..13).map(|at| cluster.addr(at)).collect();
-        let sent = cluster.network.record.iter().filter(|packet| gone.contains(&packet.to)).count();
+        let sent = cluster.tap.record.iter().filter(|packet| gone.contains(&packet.to)).count();
         assert!(sent < 80, "{founders}: seven servers sent {sent} packets in a minute");
         cluster.start(12);
         cluster.run(SECOND / 2);
-        assert!((0..7).all(|at| cluster.node(at).view().is_up(12)), "{founders}");
+        assert!((0..7).all(|at| cluster[at].view().is_up(12)), "{founders}");
     }
 }
 
@@ -272,7 +272,7 @@ fn a_stale_catalog_converges_whatever_its_counter() {
         let mut edit = |verb: &str, field: &str, name: &str| {
             let edit = format!(r#"[{{"{verb}_item": {{"system": "job", "{field}": "{name}"}}}}]"#);
             cluster.answer(0, &edit).expect("acknowledged");
-            cluster.node(2).catalog().expect("it has one").clone()
+            cluster[2].catalog().expect("it has one").clone()
         };
         edit("set", "value", "removed-there");
         let mut stale = edit("set", "value", "removed-here");
@@ -280,13 +280,13 @@ fn a_stale_catalog_converges_whatever_its_counter() {
         edit("remove", "item", "x");
         edit("remove", "item", "removed-there");
         cluster.run(SECOND * 10);
-        let floor = cluster.node(0).catalog().expect("it has one").floor();
+        let floor = cluster[0].catalog().expect("it has one").floor();
         assert!(floor > stale.count());
         stale.merge(item("removed-here"), record(stale.count() + 1, None));
         stale.merge(item("added-here"), record(floor + 5, Some("\"added-here\"")));
         stale.set_complete(complete);
         cluster.power_off(2);
-        cluster.hosts[2].disk.set_catalog(&stale);
+        cluster.machines[2].disk.set_catalog(&stale);
         cluster.start(2);
         cluster.run(SECOND * 15);
         for at in 0..3 {
@@ -300,16 +300,16 @@ fn a_stale_catalog_converges_whatever_its_counter() {
 #[test]
 fn a_tombstone_waits_for_the_removed_server_while_it_is_up() {
     let mut cluster = TestCluster::grown(9, "abc", "d");
-    cluster.hosts[3].disk.is_full = true;
+    cluster.set_disk_full(3, true);
     cluster.answer(0, r#"[{"remove_server": {"id": "d"}}]"#).expect("acknowledged");
     let key = CatalogKey::Server("d".into());
-    assert!(cluster.node(0).catalog().is_some_and(|catalog| catalog.get(&key).is_some()), "d is still up");
-    cluster.hosts[3].disk.is_full = false;
+    assert!(cluster[0].catalog().is_some_and(|catalog| catalog.get(&key).is_some()), "d is still up");
+    cluster.set_disk_full(3, false);
     cluster.run(SECOND * 10);
     assert!(cluster.events.contains(&(3, Event::Outcast)));
     cluster.power_off(3);
     cluster.run(SECOND * 10);
-    assert_eq!(cluster.node(0).catalog().map(Catalog::tombstones), Some(0));
+    assert_eq!(cluster[0].catalog().map(Catalog::tombstones), Some(0));
 }
 
 /// Too few complete voters are left, and the two are no majority of the servers.
@@ -334,8 +334,7 @@ fn a_voter_without_its_disk_suggests_no_edit_that_it_refuses() {
     [0, 2].into_iter().for_each(|at| cluster.power_off(at));
     cluster.start_without_disk(0);
     cluster.run(SECOND * 15);
-    let hints =
-        |cluster: &TestCluster, at: usize| cluster.node(at).status(cluster.node(at).parts.base.cx.now).hints;
+    let hints = |cluster: &TestCluster, at: usize| cluster[at].status(cluster[at].parts.base.cx.now).hints;
     let hint = "c does not answer. Start it, or fix the network. If c is permanently gone, run \
                 `flip server remove c`";
     assert_eq!(hints(&cluster, 0), [format!("{hint} on another server, such as b")]);
@@ -359,8 +358,8 @@ fn a_reload_that_waits_during_a_rejoin_is_answered() {
     cluster.run(SECOND);
     assert!(!cluster.responses.contains_key(&asker), "it waits for the other voters");
 
-    let catalog = cluster.node(0).catalog().expect("it has one").clone();
-    let parts = &mut cluster.nodes[0].parts;
+    let catalog = cluster[0].catalog().expect("it has one").clone();
+    let parts = &mut cluster[0].parts;
     parts.replica.switch_catalog(&mut parts.base, catalog);
     cluster.run(SECOND * 60);
 

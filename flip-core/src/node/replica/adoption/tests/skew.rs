@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::config::DigestFormat;
-use crate::testing::cluster::TestProtocol;
+use crate::sim::SimProtocol;
 
 /// Returns a config with three servers and their items in another order, so that each item belongs
 /// elsewhere.
@@ -43,7 +43,7 @@ fn nothing_is_taken_from_who_works_with_another_config() {
 /// A difference between configs is reported once if it stays, but not while a change spreads.
 #[test]
 fn a_lasting_difference_is_reported() {
-    let mut net = TestCluster::empty(1, TestProtocol::FixedConfig);
+    let mut net = TestCluster::empty(1, SimProtocol::FixedConfig);
     for me in ['a', 'b', 'c'] {
         net.add_node(config("abc", me, &["x", "y", "z"]));
     }
@@ -79,7 +79,7 @@ fn who_starts_with_another_config_takes_nothing_from_the_others() {
     net.add_node(turned('c', |_| {}));
     net.run(60 * SECOND);
     assert_eq!(net.effects.overlaps, BTreeMap::new());
-    assert!(["x", "y", "z"].iter().all(|item| net.holders_of(item).len() == 1), "{:?}", net.effects.holders);
+    assert!(["x", "y", "z"].iter().all(|item| net.holders_of(item).len() == 1), "{:?}", net.effects.hooks);
 }
 
 /// A drained server releases its items, whatever configs the others work with.
@@ -118,7 +118,7 @@ fn of_two_that_took_an_item_by_different_configs_one_lets_go() {
             net.power_off(dead);
             net.run(60 * SECOND);
             let one = |item: &&str| net.holders_of(item).len() == 1;
-            assert!(["x", "y", "z"].iter().all(one), "{items:?} without {dead}: {:?}", net.effects.holders);
+            assert!(["x", "y", "z"].iter().all(one), "{items:?} without {dead}: {:?}", net.effects.hooks);
             let longest = net.effects.overlaps.values().max().copied().unwrap_or_default();
             overlapped |= longest > Duration::ZERO;
             assert!(longest < 5 * SECOND, "{items:?} without {dead}: {:?}", net.effects.overlaps);
@@ -188,10 +188,10 @@ fn of_two_that_leave_an_item_to_each_other_one_keeps_it() {
         net.effects.emptied.clear();
         net.isolate_all();
         net.run(20 * SECOND);
-        assert!(items.iter().all(|item| net.holders_of(item).len() == 2), "{:?}", net.effects.holders);
+        assert!(items.iter().all(|item| net.holders_of(item).len() == 2), "{:?}", net.effects.hooks);
         net.heal();
         net.run(60 * SECOND);
-        assert!(items.iter().all(|item| net.holders_of(item).len() == 1), "{:?}", net.effects.holders);
+        assert!(items.iter().all(|item| net.holders_of(item).len() == 1), "{:?}", net.effects.hooks);
         assert_eq!(net.effects.emptied, BTreeSet::new(), "without {dead}");
     }
 }
@@ -247,19 +247,19 @@ fn who_was_removed_while_it_was_away_lets_go_when_it_is_back() {
 #[test]
 fn a_server_of_release_a7e94e9_sees_the_same_config() {
     let mut net = start("abc", &["x", "y"], |config| config.lease = config.timing.lease());
-    let old = &mut net.nodes[0].parts.base.cx.content_hashes;
+    let old = &mut net[0].parts.base.cx.content_hashes;
     assert_ne!(old.in_format(DigestFormat::Listed), old.in_format(DigestFormat::A7e94e9));
     old.know_only(DigestFormat::A7e94e9);
-    (1..3).for_each(|peer| net.nodes[0].parts.base.members.forget_config(peer));
+    (1..3).for_each(|peer| net[0].parts.base.members.forget_config(peer));
     net.run(SECOND);
     net.events.clear();
     net.run(SECOND * 20);
-    assert!(net.nodes.iter().all(|node| node.parts.base.members.all_have_this_config()));
+    assert!(net.nodes().all(|node| node.parts.base.members.all_have_this_config()));
     assert!(!net.events.iter().any(|(_, event)| matches!(event, Event::ConfigDiffers { .. })));
     // The others keep their own digest among themselves.
-    let cx = &net.nodes[1].parts.base.cx;
+    let cx = &net[1].parts.base.cx;
     assert_eq!(
-        net.nodes[1].parts.base.members.content_hash_for(cx, 2),
+        net[1].parts.base.members.content_hash_for(cx, 2),
         cx.content_hashes.in_format(DigestFormat::Listed)
     );
 }
@@ -269,11 +269,11 @@ fn servers_know_who_has_an_older_release() {
     let mut net = start("abc", &["x"], |_| {});
     net.run(SECOND);
     let older = |net: &TestCluster| -> Vec<_> {
-        let members = net.nodes[0].status(net.now).members;
+        let members = net[0].status(net.now).members;
         members.iter().filter(|member| member.older_release).map(|member| member.id.clone()).collect()
     };
     assert_eq!(older(&net), [""; 0]);
-    let base = &mut net.nodes[0].parts.base;
+    let base = &mut net[0].parts.base;
     let level =
         crate::wire::message::FeatureVersion { level: crate::catalog::FEATURE_VERSION - 1, want: false };
     base.members.on_feature_version(&mut base.cx, 1, level);

@@ -2,18 +2,21 @@
 //! have the addresses from 10.0.0.1 on.
 
 use std::net::{IpAddr, SocketAddr};
-use std::ops::Range;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use serde_json::json;
 
-use super::{TestCluster, TestProtocol};
+use super::TestCluster;
 use crate::config::{CheckKind, Config, DEFAULT_PORT};
-use crate::embedded::{Declaration, DeclarationKind, EditScope, MemberSettings, MemberTiming};
-use crate::io::Command;
+use crate::embedded::{MemberSettings, MemberTiming};
+use crate::sim::SimProtocol;
+use crate::sim::fleet::files::LEADER;
+use crate::sim::fleet::program::{Program, Role};
+use crate::sim::fleet::startup::read_file;
 use crate::testing;
 
-const LAN_LATENCY: Range<Duration> = Duration::from_micros(200)..Duration::from_millis(3);
+const LAN_PACE: RangeInclusive<Duration> = Duration::from_micros(200)..=Duration::from_millis(3);
 
 /// The name of [`MemberOptions::by_dns`].
 const SERVICE_NAME: &str = "members.test";
@@ -82,11 +85,12 @@ impl TestCluster {
 
     /// Starts a daemon for each file.
     pub(crate) fn from_files(seed: u64, files: Vec<String>) -> Self {
-        Self::with_protocol(seed, TestProtocol::Agreement, files)
+        Self::with_protocol(seed, SimProtocol::Agreement, files)
     }
 
-    pub(crate) fn with_protocol(seed: u64, protocol: TestProtocol, files: Vec<String>) -> Self {
-        let mut cluster = Self { latency: Some(LAN_LATENCY), ..Self::empty(seed, protocol) };
+    pub(crate) fn with_protocol(seed: u64, protocol: SimProtocol, files: Vec<String>) -> Self {
+        let mut cluster = Self::empty(seed, protocol);
+        cluster.pace = Some(LAN_PACE);
         for file in files {
             cluster.add_daemon(file);
         }
@@ -95,7 +99,7 @@ impl TestCluster {
 
     /// Adds a host, and starts its daemon. Returns its index.
     pub(crate) fn add_daemon(&mut self, file: String) -> usize {
-        let at = self.add_host_with_file(file, None);
+        let at = self.add_host_with_file(file);
         self.start(at);
         at
     }
@@ -122,10 +126,8 @@ impl TestCluster {
             cluster.add_member(options);
         }
 
-        for at in founders {
-            cluster.declare_singleton(at);
-        }
-        cluster.run_until(|cluster| cluster.settled_set().is_some() && cluster.holders_of("job").len() == 1);
+        founders.into_iter().for_each(|at| cluster.wait_for_declaration(at));
+        cluster.run_until(|cluster| cluster.settled_set().is_some() && cluster.holders_of(LEADER).len() == 1);
         cluster
     }
 
@@ -140,26 +142,26 @@ impl TestCluster {
             expect: options.expect,
             timing: options.timing,
         };
-        self.add_host_with_file(settings.config_text(), Some(options.clone()));
+        let file = settings.config_text();
+        self.add_machine(&read_file(&file).config, file);
+
+        let mut program = Program::new(Role::Worker, 0, &[], options.recover_after);
+        program.systems.truncate(1);
+        self.machines[at].program = Some(program);
         self.start(at);
         at
     }
 
-    /// Waits until a member has a quorum, and lets it declare the singleton `job`.
-    pub(crate) fn declare_singleton(&mut self, at: usize) {
-        self.run_until(|cluster| cluster.voter_set(at).is_some() && cluster.node(at).has_quorum());
-
-        let items = ["job".to_owned()];
-        let singleton =
-            Declaration { name: "job", kind: DeclarationKind::Singleton, items: &items, replaces: None };
-        let edits = singleton.edits(self.node(at).model(), EditScope::Missing).expect("no conflict");
-        self.command(at, Command::from_edits(edits, false)).expect("the declaration is accepted");
+    /// Waits until a member has a quorum, and has declared its singleton `leader`.
+    pub(crate) fn wait_for_declaration(&mut self, at: usize) {
+        self.run_until(|cluster| cluster.voter_set(at).is_some() && cluster.machines[at].passes_probe());
     }
 
     /// Makes the name of [`MemberOptions::by_dns`] resolve to these hosts. They need not exist.
     pub(crate) fn list_in_dns(&mut self, hosts: &[usize]) {
-        let ip = |at: &usize| self.hosts.get(*at).map_or(host_ip(*at), |host| host.ip);
-        self.network.dns.insert(SERVICE_NAME.to_owned(), hosts.iter().map(ip).collect());
+        let ip = |at: &usize| self.machines.get(*at).map_or(host_ip(*at), |machine| machine.addr.ip());
+        let ips = hosts.iter().map(ip).collect();
+        self.dns.names.insert(SERVICE_NAME.to_owned(), ips);
     }
 }
 
@@ -178,7 +180,7 @@ impl TestCluster {
 
     /// Starts a node for each config, all at once.
     pub(crate) fn from_configs(configs: impl IntoIterator<Item = Config>) -> Self {
-        let mut cluster = Self::empty(0, TestProtocol::FixedConfig);
+        let mut cluster = Self::empty(0, SimProtocol::FixedConfig);
         for config in configs {
             cluster.add_node(config);
         }

@@ -43,6 +43,11 @@ pub fn check(kind: CheckKind) -> Check {
     Check { kind, interval: ms(1000), timeout: ms(500), rise: 1, fall: 3, passes_on: None }
 }
 
+/// Returns a [`check`] that runs a program.
+pub fn program_check(path: &str) -> Check {
+    check(CheckKind::Exec { command: path.to_owned(), args: Vec::new() })
+}
+
 /// Makes the nodes that this test starts seal by a checksum. Without optimization, the cipher takes
 /// most of the time of a test with several nodes.
 pub fn use_cheap_seal() {

@@ -99,7 +99,7 @@ mod tests {
     /// Returns a cluster in which the item has this state on a server, and that server.
     fn arrange(state: LinkCompatState, event: &str) -> (TestCluster, usize) {
         let server = usize::from(state != Activated);
-        let mut cluster = TestCluster::fixed_config("abc", config);
+        let mut cluster = TestCluster::new("abc", config);
         if state == Booting {
             // The other servers run. This one has just been started and reaches none of them.
             cluster.run(MS(2000));

@@ -45,7 +45,8 @@ impl Lab {
                 {
                     queue.push_back((Instant::now() + delay, as_sent_by_client(&buffer[..length])));
                 }
-                while let Some((_, frame)) = queue.pop_front_if(|(due, _)| *due <= Instant::now()) {
+                let due = queue.partition_point(|(due, _)| *due <= Instant::now());
+                for (_, frame) in queue.drain(..due) {
                     // A frame that cannot be sent is lost, as on a real link.
                     let _ = output.send(&frame);
                 }

@@ -36,7 +36,7 @@ fn a_holder_whose_packets_come_late_keeps_its_address_without_much_traffic() {
     let at_rest = count_datagrams(&cluster, span);
 
     let _delay = cluster.lab().delay(holder, Duration::from_millis(300)).unwrap();
-    let is_measured = |status: &Status| status.members[holder].rtt_ms.is_some_and(|ms| ms > 250.0);
+    let is_measured = |status: &Status| status.members[holder].rtt_us > Some(250_000);
     cluster.wait_for((holder + 1) % 3, TIMEOUT, is_measured).unwrap();
     let late = count_datagrams(&cluster, span);
 

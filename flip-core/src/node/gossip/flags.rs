@@ -410,8 +410,7 @@ mod tests {
         };
 
         for (at_first, later) in [(false, false), (false, true), (true, false), (true, true)] {
-            let mut cluster =
-                TestCluster::fixed_config("abc", |config| config.systems[0].items[0].checks.clear());
+            let mut cluster = TestCluster::new("abc", |config| config.systems[0].items[0].checks.clear());
             cluster.run(MS(1000));
             if at_first {
                 set_drained(&mut cluster, 0, true);

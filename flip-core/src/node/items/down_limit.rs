@@ -82,7 +82,7 @@ mod tests {
 
     /// Returns a cluster whose first server holds the item, and whose further hooks never end.
     fn cluster() -> TestCluster {
-        let mut cluster = TestCluster::fixed_config("abc", |config| {
+        let mut cluster = TestCluster::new("abc", |config| {
             config.lease = MS(4000);
             config.systems[0].items = testing::items(1);
             config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;

@@ -308,7 +308,7 @@ mod tests {
     #[test]
     fn leases_cost_nothing_each_while_a_voter_is_down_and_it_grants_them_when_it_is_back() {
         const ITEMS: usize = 30;
-        let mut cluster = TestCluster::fixed_config("abc", |config| {
+        let mut cluster = TestCluster::new("abc", |config| {
             config.timing.mature = Duration::from_secs(600);
             config.systems[0].items = testing::items(ITEMS);
             config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = IsolationPolicy::Drop);

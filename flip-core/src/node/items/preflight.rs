@@ -147,7 +147,7 @@ mod tests {
     /// Returns clusters whose first server holds the item, with a health check and without.
     fn clusters() -> [TestCluster; 2] {
         [true, false].map(|has_check| {
-            let mut cluster = TestCluster::fixed_config("abc", |config| {
+            let mut cluster = TestCluster::new("abc", |config| {
                 config.systems[0].items[0].checks.retain(|_| has_check);
             });
             cluster.run(MS(5000));

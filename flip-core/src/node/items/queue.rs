@@ -429,7 +429,7 @@ mod tests {
     #[ignore = "sim"]
     fn none_of_many_items_is_passed_over() {
         let many = limits::MAX_ITEMS_PER_TURN + 1;
-        let mut cluster = TestCluster::fixed_config("abc", |config| {
+        let mut cluster = TestCluster::new("abc", |config| {
             config.systems[0].kind = SystemKind::Replicate;
             config.systems[0].items = testing::items(many);
         });

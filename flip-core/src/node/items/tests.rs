@@ -342,7 +342,7 @@ fn the_hook_of_a_leftover_is_tried_again() {
 /// Another server keeps the item by its own config, so nobody would take the second copy away.
 #[test]
 fn a_stray_goes_while_its_holder_keeps_the_item() {
-    let mut cluster = TestCluster::fixed_config("abc", |_| {});
+    let mut cluster = TestCluster::new("abc", |_| {});
     cluster.run(MS(10_000));
     let drain = |set: bool| match set {
         true => Command::Drain { server: "a".into() },
@@ -505,7 +505,7 @@ fn repairs_are_counted_until_a_quiet_period() {
 /// pause.
 #[test]
 fn the_last_server_does_not_sit_out_its_pause() {
-    let mut cluster = TestCluster::fixed_config("abc", |config| {
+    let mut cluster = TestCluster::new("abc", |config| {
         config.systems[0].items[0].checks.clear();
         config.servers[2].systems.clear();
     });
@@ -528,7 +528,7 @@ fn the_last_server_does_not_sit_out_its_pause() {
 
 #[test]
 fn a_server_that_was_drained_while_it_was_down_takes_nothing_when_it_starts() {
-    let mut cluster = TestCluster::fixed_config("abc", |_| {});
+    let mut cluster = TestCluster::new("abc", |_| {});
     cluster.run(MS(5000));
     let [home] = cluster.holders()[..] else { panic!("{:?}", cluster.states()) };
 
@@ -554,7 +554,7 @@ fn a_server_that_was_drained_while_it_was_down_takes_nothing_when_it_starts() {
 
 #[test]
 fn a_drain_works_between_two_servers_that_hear_each_other_only_through_a_third() {
-    let mut cluster = TestCluster::fixed_config("abc", |config| config.servers[2].systems.clear());
+    let mut cluster = TestCluster::new("abc", |config| config.servers[2].systems.clear());
     cluster.run(MS(5000));
     let [holder] = cluster.holders()[..] else { panic!("{:?}", cluster.states()) };
 

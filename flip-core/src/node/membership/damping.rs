@@ -119,22 +119,25 @@ mod tests {
     /// yet.
     #[test]
     fn a_server_in_hold_down_tells_a_member_that_has_missed_its_flaps() {
-        let mut cluster = TestCluster::fixed_config("abc", |config| config.timing.mature = MS(120_000));
+        let mut cluster = TestCluster::new("abc", |config| config.timing.mature = MS(120_000));
         cluster.run(MS(10_000));
         let now = cluster.now;
         cluster[2].parts.base.members.note_flap(2, 1, now);
-        cluster.run(MS(30_000));
-        for node in cluster.nodes() {
-            let LowerLayers { cx, members, .. } = &node.parts.base;
-            assert!(members.hold_down_end(cx, 2, cluster.now) > cluster.now, "{}", cx.config.my().id);
-        }
+
+        // It tells those that send it a digest, and they choose their receivers at random.
+        cluster.run_until(|cluster| {
+            cluster.nodes().all(|node| {
+                let LowerLayers { cx, members, .. } = &node.parts.base;
+                members.hold_down_end(cx, 2, cluster.now) > cluster.now
+            })
+        });
     }
 
     /// The wait doubles with each verdict up to a limit, and ends after ten minutes. A node that
     /// has the verdicts only from another one computes the same wait.
     #[test]
     fn each_flap_doubles_the_hold_down() {
-        let mut cluster = TestCluster::fixed_config("abc", |config| config.timing.mature = MS(3_000));
+        let mut cluster = TestCluster::new("abc", |config| config.timing.mature = MS(3_000));
         cluster.run(MS(3_000));
         let now = cluster.now;
         let mut nodes = cluster.nodes_mut();

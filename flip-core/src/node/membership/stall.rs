@@ -128,7 +128,7 @@ mod tests {
     /// learns that it was declared down. It must neither announce the item nor keep it.
     #[test]
     fn a_stalled_holder_announces_nothing_and_releases_what_others_took() {
-        let mut cluster = TestCluster::fixed_config("abc", |config| {
+        let mut cluster = TestCluster::new("abc", |config| {
             config.systems[0].items[0].checks.clear();
             config.timing.mature = MS(60_000);
         });
@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn a_server_that_was_never_seen_is_examined_again_after_a_stall() {
         let change = |config: &mut Config| config.systems[0].items[0].checks.clear();
-        let mut cluster = TestCluster::fixed_config("abc", change);
+        let mut cluster = TestCluster::new("abc", change);
         // All servers were off, and the third one stays off.
         cluster.cut_off(&[2]);
         for node in 0..2 {

@@ -108,7 +108,7 @@ fn without_a_quorum_items_go_by_their_policy() {
 #[test]
 fn what_is_unclean_or_unfit_is_seen() {
     let mut config = five();
-    config.systems[0].items[0].checks = vec![testing::check(CheckKind::Lua { script: "x".into() })];
+    config.systems[0].items[0].checks = vec![testing::program_check("/x")];
     let id = |item: usize| config.systems[0].items[item].id;
     let mut present = well(&config);
     let unfit = (1..4).map(|server| (server, Fitness::Unhealthy)).collect();
@@ -127,8 +127,7 @@ fn what_is_unclean_or_unfit_is_seen() {
 #[ignore = "sim"]
 fn the_plan_of_a_death_is_what_then_happens() {
     for dead in 0..5 {
-        let mut cluster =
-            TestCluster::fixed_config("abcde", |config| config.systems[0].items = testing::items(7));
+        let mut cluster = TestCluster::new("abcde", |config| config.systems[0].items = testing::items(7));
         cluster.run(MS(3000));
         let asked = (dead + 1) % 5;
         let id = cluster[dead].config().my().id.clone();

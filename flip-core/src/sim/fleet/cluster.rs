@@ -6,11 +6,13 @@
 //! | module | job |
 //! | --- | --- |
 //! | `presets` | clusters to begin with: daemons, members of the library, or fixed configs |
+//! | `files` | the config file for a `Config` |
 //! | `host` | starts, stops and pauses |
 //! | `tap` | the packets, and faults that only some of them meet |
 //! | `effects` | hooks and health checks |
 
 mod effects;
+mod files;
 mod host;
 mod presets;
 mod tap;
@@ -295,6 +297,7 @@ impl TestCluster {
 
     /// Gives another config to a node of [`SimProtocol::FixedConfig`].
     pub(crate) fn adopt(&mut self, at: usize, config: Config) {
+        assert_eq!(self.protocol, SimProtocol::FixedConfig);
         self.hosts[at].config = Some(config.clone());
         self.feed(at, NodeInput::Config(Arc::new(config.into())));
     }

@@ -68,8 +68,9 @@ impl Referee {
 
     /// Forgets the tokens of the foundings that have ended. Returns true if there were any.
     pub(crate) fn forget_tokens(&mut self, has_ended: impl Fn(u64) -> bool) -> bool {
-        let ended = self.tokens.extract_if(.., |_, highest| highest.founding.is_some_and(&has_ended));
-        ended.count() > 0
+        let before = self.tokens.len();
+        self.tokens.retain(|_, highest| !highest.founding.is_some_and(&has_ended));
+        self.tokens.len() < before
     }
 }
 

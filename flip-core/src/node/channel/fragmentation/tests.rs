@@ -16,8 +16,7 @@ use crate::testing::cluster::{MS, TestCluster};
 const ITEMS: usize = 300;
 
 fn without_streams() -> TestCluster {
-    let mut cluster =
-        TestCluster::fixed_config("abc", |config| config.systems[0].items = testing::items(ITEMS));
+    let mut cluster = TestCluster::new("abc", |config| config.systems[0].items = testing::items(ITEMS));
     cluster.tap.drops_streams = true;
     // A pong that takes no time is too early for a planned move, which would ping again and again.
     cluster.pace = Some(Duration::from_nanos(1000)..=Duration::from_nanos(1001));

@@ -38,8 +38,7 @@ fn the_more_items_the_fewer_events_a_plan_may_have() {
     let table: [(usize, Event, usize); 5] =
         [(3, down, 256), (3, add, 256), (100, stop, 33), (4000, stop, 1), (4000, down, 250)];
     for (items, event, most) in table {
-        let cluster =
-            TestCluster::fixed_config("abc", |config| config.systems[0].items = testing::items(items));
+        let cluster = TestCluster::new("abc", |config| config.systems[0].items = testing::items(items));
         let plan = |events| cluster[0].plan(&(0..events).map(event).collect::<Vec<_>>(), cluster.now);
         assert_eq!(plan(most).map(|plan| plan.what_if.len()), Ok(most));
         assert!(plan(most + 1).unwrap_err().contains(&format!(" {} events", most + 1)), "{items}");
@@ -48,7 +47,7 @@ fn the_more_items_the_fewer_events_a_plan_may_have() {
 
 #[test]
 fn at_rest_an_item_is_at_home_and_nothing_is_in_between() {
-    let mut cluster = TestCluster::fixed_config("abc", plain);
+    let mut cluster = TestCluster::new("abc", plain);
     cluster.run(MS(2000));
     for node in 0..3 {
         let why = why(&cluster, node, "1");
@@ -108,10 +107,9 @@ fn a_failover_names_the_voters_and_the_move() {
 
 #[test]
 fn every_reason_against_a_server_is_named() {
-    let mut cluster = TestCluster::fixed_config("abc", |config| {
+    let mut cluster = TestCluster::new("abc", |config| {
         plain(config);
-        config.systems[0].items[0].checks =
-            vec![testing::check(crate::config::CheckKind::Lua { script: "x".into() })];
+        config.systems[0].items[0].checks = vec![testing::program_check("/x")];
     });
     cluster.run(MS(2000));
     cluster.ask(0, Command::Drain { server: "c".into() });
@@ -143,7 +141,7 @@ fn every_reason_against_a_server_is_named() {
 
 #[test]
 fn an_isolated_node_reports_its_open_cases() {
-    let mut cluster = TestCluster::fixed_config("abc", plain);
+    let mut cluster = TestCluster::new("abc", plain);
     cluster.run(MS(2000));
     cluster.isolate_all();
     cluster.run(MS(3000));
@@ -159,7 +157,7 @@ fn an_isolated_node_reports_its_open_cases() {
 /// The home of an item cannot hold it, so it belongs elsewhere, and both commands say so.
 #[test]
 fn an_item_that_fails_at_home_is_healthy_elsewhere() {
-    let mut cluster = TestCluster::fixed_config("abc", plain);
+    let mut cluster = TestCluster::new("abc", plain);
     cluster.run(MS(2000));
     cluster.effects.broken = Some(0);
     cluster.feed(0, NodeInput::Observed { item: ItemRef { system: 0, item: 0 }, present: false });
@@ -175,7 +173,7 @@ fn an_item_that_fails_at_home_is_healthy_elsewhere() {
 
 #[test]
 fn a_lease_that_is_refused_names_who_refuses_and_for_how_long() {
-    let mut cluster = TestCluster::fixed_config("abc", |config| {
+    let mut cluster = TestCluster::new("abc", |config| {
         plain(config);
         config.systems[0].release = ReleaseMechanism::Hook;
         config.systems[0].items[1].policy.isolated = IsolationPolicy::Drop;
@@ -222,7 +220,7 @@ fn a_lease_that_is_refused_names_who_refuses_and_for_how_long() {
 
 #[test]
 fn a_hook_that_fails_and_what_runs_are_named() {
-    let mut cluster = TestCluster::fixed_config("abc", plain);
+    let mut cluster = TestCluster::new("abc", plain);
     cluster.run(MS(2000));
     let now = cluster.now;
     let node = &mut cluster[0];
@@ -253,7 +251,7 @@ fn a_hook_that_fails_and_what_runs_are_named() {
 
 #[test]
 fn the_first_start_of_an_item_is_no_failback() {
-    let mut cluster = TestCluster::fixed_config("abc", plain);
+    let mut cluster = TestCluster::new("abc", plain);
     cluster.run(MS(2000));
     for node in 0..3 {
         let came: Vec<_> = why(&cluster, node, "0").moves.into_iter().map(|moved| moved.trigger).collect();
@@ -264,7 +262,7 @@ fn the_first_start_of_an_item_is_no_failback() {
 #[test]
 #[ignore = "sim"]
 fn the_history_is_bounded() {
-    let mut cluster = TestCluster::fixed_config("ab", |config| {
+    let mut cluster = TestCluster::new("ab", |config| {
         plain(config);
         config.quorum = 1;
     });

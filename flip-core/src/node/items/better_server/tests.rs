@@ -12,7 +12,7 @@ use crate::testing::cluster::{CheckAnswer, ITEM, MS, TestCluster};
 const DELAYS: [u64; 6] = [0, 150, 400, 650, 900, 1800];
 
 fn started(change: impl Fn(&mut Config)) -> TestCluster {
-    let mut cluster = TestCluster::fixed_config("abc", |config| {
+    let mut cluster = TestCluster::new("abc", |config| {
         config.systems[0].items[0].policy.when_all_fail = WhenAllFail::Keep;
         change(config);
     });

@@ -10,7 +10,7 @@ use crate::testing;
 use crate::testing::cluster::{CheckAnswer, ITEM, MS, Provider, TestCluster};
 
 fn started(change: impl Fn(&mut Config)) -> TestCluster {
-    let mut cluster = TestCluster::fixed_config("abc", change);
+    let mut cluster = TestCluster::new("abc", change);
     cluster.run(MS(8000));
     cluster
 }
@@ -35,7 +35,7 @@ fn the_markers_are_part_of_the_wire_format() {
 fn each_item_of_a_system_has_its_own_kind() {
     let mut cluster = started(|config| {
         config.systems[0].items = testing::items(3);
-        config.systems[0].checks = vec![testing::check(CheckKind::Lua { script: "x".into() })];
+        config.systems[0].checks = vec![testing::program_check("/x")];
     });
     cluster.effects.check_answers[0] = CheckAnswer::Sick;
     cluster.feed(0, NodeInput::Usable { item: ITEM, trouble: Some("eth0 has no carrier".to_owned()) });
@@ -78,7 +78,7 @@ fn a_dead_service_is_no_standby_for_a_role() {
 
 #[test]
 fn two_masters_are_a_fault_unless_the_role_only_moves() {
-    let mut cluster = TestCluster::fixed_config("abc", |config| {
+    let mut cluster = TestCluster::new("abc", |config| {
         config.systems[0].items[0].checks[0].passes_on = Some(PassesOn::One);
     });
     cluster.effects.check_answers[1..].fill(CheckAnswer::Sick);
@@ -97,7 +97,7 @@ fn two_masters_are_a_fault_unless_the_role_only_moves() {
 
 #[test]
 fn errors_of_observe_are_a_fault_on_every_server_and_stop_nothing() {
-    let mut cluster = TestCluster::fixed_config("abc", |config| {
+    let mut cluster = TestCluster::new("abc", |config| {
         config.systems[0].release = ReleaseMechanism::Hook;
         config.systems[0].hooks.observe_interval = Some(MS(1000));
     });
@@ -116,7 +116,7 @@ fn errors_of_observe_are_a_fault_on_every_server_and_stop_nothing() {
 
 #[test]
 fn an_item_that_was_missing_is_not_served_until_observe_finds_it() {
-    let mut cluster = TestCluster::fixed_config("abc", |config| {
+    let mut cluster = TestCluster::new("abc", |config| {
         config.systems[0].release = ReleaseMechanism::Hook;
         config.systems[0].hooks.observe_interval = Some(MS(5000));
     });

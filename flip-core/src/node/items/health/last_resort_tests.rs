@@ -18,7 +18,10 @@ fn keep(config: &mut Config) {
 }
 
 fn started(change: impl Fn(&mut Config)) -> TestCluster {
-    let mut cluster = TestCluster::fixed_config("abc", change);
+    at_home(TestCluster::new("abc", change))
+}
+
+fn at_home(mut cluster: TestCluster) -> TestCluster {
     cluster.run(MS(8000));
     assert_eq!(cluster.holders(), [0]);
     cluster
@@ -164,7 +167,7 @@ fn the_status_names_the_key_that_has_cost_an_item() {
 
 #[test]
 fn a_new_check_takes_nothing_away_before_it_has_passed_somewhere() {
-    let mut cluster = started(|_| {});
+    let mut cluster = at_home(TestCluster::fixed_config("abc", |_| {}));
     cluster.effects.check_answers.fill(CheckAnswer::Sick);
     adopt(&mut cluster, |config| config.systems[0].items[0].checks[0].fall = 1);
     cluster.run(MS(20_000));
@@ -181,7 +184,7 @@ fn a_new_check_takes_nothing_away_before_it_has_passed_somewhere() {
 
 #[test]
 fn a_new_check_that_fails_everywhere_prevents_no_failover() {
-    let mut cluster = started(|_| {});
+    let mut cluster = at_home(TestCluster::fixed_config("abc", |_| {}));
     cluster.effects.check_answers.fill(CheckAnswer::Sick);
     adopt(&mut cluster, |config| config.systems[0].items[0].checks[0].fall = 2);
     cluster.run(MS(5000));
@@ -259,11 +262,11 @@ fn only_the_holder_runs_a_check_that_passes_on_the_holder() {
 #[test]
 fn a_job_that_fails_at_each_start_moves_but_an_address_does_not() {
     for is_job in [true, false] {
-        let mut cluster = started(|config| {
+        let mut cluster = at_home(TestCluster::fixed_config("abc", |config| {
             if is_job {
                 config.systems[0].alive = RUN_HANDLERS.0.to_owned();
             }
-        });
+        }));
         let item = cluster[0].config().systems[0].items[0].id;
         for _ in 0..3 {
             assert_eq!(cluster.holders(), [0]);
@@ -277,10 +280,10 @@ fn a_job_that_fails_at_each_start_moves_but_an_address_does_not() {
 
 #[test]
 fn a_planned_move_stops_first_before_it_starts_elsewhere() {
-    let mut cluster = started(|config| {
+    let mut cluster = at_home(TestCluster::fixed_config("abc", |config| {
         config.systems[0].items[0].first = [StartStopCommands { start: "mount".into(), stop: None }].into();
         config.systems[0].items[0].checks.clear();
-    });
+    }));
     cluster.events.clear();
     drain(&mut cluster, "a");
     assert!(matches!(moves(&cluster)[..], [(0, ItemState::Standby), (1 | 2, ItemState::Acquiring)]));
@@ -309,7 +312,7 @@ fn a_server_that_starts_takes_nothing_from_a_sick_holder_until_its_checks_pass()
             config.systems[0].kind = kind;
             config.rules.drained_as_last_resort = true;
         };
-        let mut cluster = TestCluster::fixed_config("abc", change);
+        let mut cluster = TestCluster::new("abc", change);
         cluster.run(MS(8000));
         if is_drained {
             drain(&mut cluster, "b");

@@ -18,7 +18,7 @@ fn keep(config: &mut Config) {
 
 #[test]
 fn an_item_goes_where_its_checks_succeed_and_returns_when_they_do_again() {
-    let mut cluster = TestCluster::fixed_config("abc", |_| {});
+    let mut cluster = TestCluster::new("abc", |_| {});
     cluster.run(MS(3000));
     assert_eq!(cluster.holders(), [0]);
     cluster.effects.check_answers[0] = CheckAnswer::Sick;
@@ -49,7 +49,7 @@ fn an_item_goes_where_its_checks_succeed_and_returns_when_they_do_again() {
 
 #[test]
 fn nobody_takes_what_is_not_proven_yet() {
-    let mut cluster = TestCluster::fixed_config("abc", |_| {});
+    let mut cluster = TestCluster::new("abc", |_| {});
     cluster.effects.check_answers = vec![CheckAnswer::Never, CheckAnswer::Sick, CheckAnswer::Never];
     cluster.run(MS(1200));
     assert_eq!(cluster.states(), [ItemState::Standby; 3]);
@@ -61,7 +61,7 @@ fn nobody_takes_what_is_not_proven_yet() {
 #[test]
 fn a_check_that_is_too_slow_or_never_ends_fails() {
     for answer in [CheckAnswer::Slow(501), CheckAnswer::Never] {
-        let mut cluster = TestCluster::fixed_config("abc", |_| {});
+        let mut cluster = TestCluster::new("abc", |_| {});
         cluster.run(MS(3000));
         cluster.effects.check_answers[0] = answer;
         cluster.run(MS(4500));
@@ -76,7 +76,7 @@ fn a_check_that_is_too_slow_or_never_ends_fails() {
         };
         assert!(errors.clone().count() >= 3 && errors.clone().all(|error| error == expected));
     }
-    let mut cluster = TestCluster::fixed_config("abc", |_| {});
+    let mut cluster = TestCluster::new("abc", |_| {});
     cluster.effects.check_answers[0] = CheckAnswer::Slow(499);
     cluster.run(MS(6000));
     assert_eq!(cluster.holders(), [0], "slow, but in time");
@@ -84,7 +84,7 @@ fn a_check_that_is_too_slow_or_never_ends_fails() {
 
 #[test]
 fn hysteresis_counts_results_in_a_row() {
-    let mut cluster = TestCluster::fixed_config("abc", |config| {
+    let mut cluster = TestCluster::new("abc", |config| {
         config.systems[0].items[0].checks[0].rise = 2;
     });
     cluster.run(MS(800));
@@ -124,7 +124,7 @@ fn ask_for_the_primary(config: &mut Config) {
 #[test]
 fn an_answer_about_the_role_is_enough_and_the_others_are_asked_at_once() {
     for seed in 0..8 {
-        let mut cluster = TestCluster::fixed_config("abc", ask_for_the_primary);
+        let mut cluster = TestCluster::new("abc", ask_for_the_primary);
         cluster.effects.check_answers = vec![CheckAnswer::Well, CheckAnswer::Other, CheckAnswer::Other];
         cluster.run(MS(8000 + seed * 600));
         assert_eq!(cluster.holders(), [0]);
@@ -170,7 +170,7 @@ fn one_answer_of_a_sick_former_primary_does_not_get_the_item_back() {
 
 #[test]
 fn an_inconclusive_check_changes_nothing() {
-    let mut cluster = TestCluster::fixed_config("abc", |_| {});
+    let mut cluster = TestCluster::new("abc", |_| {});
     cluster.run(MS(3000));
     cluster.effects.check_answers = vec![CheckAnswer::Full; 3];
     cluster.run(MS(12_000));
@@ -204,7 +204,7 @@ fn an_inconclusive_check_changes_nothing() {
 
 /// Returns three nodes whose checks have given no other answers than these.
 fn answering(answers: [CheckAnswer; 3], change: impl Fn(&mut Config)) -> TestCluster {
-    let mut cluster = TestCluster::fixed_config("abc", change);
+    let mut cluster = TestCluster::new("abc", change);
     cluster.effects.check_answers = answers.to_vec();
     (0..3).for_each(|node| cluster.restore(node));
     (0..3).for_each(|node| cluster.feed(node, NodeInput::Timeout));
@@ -243,7 +243,7 @@ fn an_item_leaves_a_dead_server_though_no_check_can_ask() {
     cluster.run(MS(5000));
     let checked = |config: &mut Config| {
         config.systems[0].items = testing::items(2);
-        config.systems[0].checks = vec![testing::check(CheckKind::Lua { script: "y".into() })];
+        config.systems[0].checks = vec![testing::program_check("/y")];
     };
     cluster.effects.check_answers = vec![CheckAnswer::Full; 2];
     for (node, id) in ['a', 'b'].into_iter().enumerate() {
@@ -306,7 +306,7 @@ fn waits_for_the_item(host: &str, first: bool) {
 
 #[test]
 fn a_flapping_service_keeps_its_item_away() {
-    let mut cluster = TestCluster::fixed_config("abc", |_| {});
+    let mut cluster = TestCluster::new("abc", |_| {});
     cluster.run(MS(3000));
     let arrivals = |cluster: &TestCluster| {
         let came = |(node, event): &&(usize, Event)| {
@@ -333,7 +333,7 @@ fn a_flapping_service_keeps_its_item_away() {
 #[test]
 fn where_all_fail_nobody_holds_it_unless_the_config_says_keep() {
     for keeps in [false, true] {
-        let mut cluster = TestCluster::fixed_config("abc", |config| {
+        let mut cluster = TestCluster::new("abc", |config| {
             if keeps {
                 keep(config);
             }
@@ -367,7 +367,7 @@ fn where_all_fail_nobody_holds_it_unless_the_config_says_keep() {
 /// An address that all servers have, and a check that asks the world outside.
 #[test]
 fn where_all_fail_all_keep_what_all_have() {
-    let mut cluster = TestCluster::fixed_config("abc", |config| {
+    let mut cluster = TestCluster::new("abc", |config| {
         keep(config);
         config.systems[0].kind = SystemKind::Replicate;
     });
@@ -382,7 +382,7 @@ fn where_all_fail_all_keep_what_all_have() {
 
 #[test]
 fn at_least_one_has_it_when_the_last_holder_dies_too() {
-    let mut cluster = TestCluster::fixed_config("abc", keep);
+    let mut cluster = TestCluster::new("abc", keep);
     cluster.run(MS(3000));
     cluster.effects.check_answers = vec![CheckAnswer::Well, CheckAnswer::Sick, CheckAnswer::Sick];
     cluster.run(MS(5000));
@@ -399,10 +399,10 @@ fn at_least_one_has_it_when_the_last_holder_dies_too() {
 
 #[test]
 fn a_check_of_the_system_is_run_once_for_all_its_items() {
-    let mut cluster = TestCluster::fixed_config("ab", |config| {
+    let mut cluster = TestCluster::new("ab", |config| {
         config.systems[0].items = testing::items(4);
-        config.systems[0].checks = vec![testing::check(CheckKind::Lua { script: "y".into() })];
-        config.systems[0].items[3].checks = vec![testing::check(CheckKind::Lua { script: "z".into() })];
+        config.systems[0].checks = vec![testing::program_check("/y")];
+        config.systems[0].items[3].checks = vec![testing::program_check("/z")];
     });
     cluster.run(MS(5500));
     let runs = cluster.effects.check_times[0].len();
@@ -424,8 +424,7 @@ fn a_check_of_the_system_is_run_once_for_all_its_items() {
 
 #[test]
 fn a_check_that_ran_through_a_stall_is_ignored() {
-    let mut cluster =
-        TestCluster::fixed_config("abc", |config| config.systems[0].items[0].checks[0].fall = 1);
+    let mut cluster = TestCluster::new("abc", |config| config.systems[0].items[0].checks[0].fall = 1);
     cluster.run(MS(3000));
     cluster.effects.check_answers[0] = CheckAnswer::Slow(400);
     let runs = cluster.effects.check_times[0].len();
@@ -444,10 +443,10 @@ fn a_check_that_ran_through_a_stall_is_ignored() {
 
 #[test]
 fn so_many_checks_at_once_are_run_a_few_at_a_time() {
-    let mut cluster = TestCluster::fixed_config("a", |config| {
+    let mut cluster = TestCluster::new("a", |config| {
         config.systems[0].items = testing::items(200);
         for item in &mut config.systems[0].items {
-            item.checks = vec![testing::check(CheckKind::Lua { script: "x".into() })];
+            item.checks = vec![testing::program_check("/x")];
         }
     });
     cluster.effects.check_answers[0] = CheckAnswer::Never;
@@ -466,7 +465,7 @@ fn so_many_checks_at_once_are_run_a_few_at_a_time() {
 /// LINK dropped its addresses at each restart before it had a state BOOTING (its issue 51).
 #[test]
 fn a_restart_moves_nothing_that_is_still_there() {
-    let mut cluster = TestCluster::fixed_config("abc", |_| {});
+    let mut cluster = TestCluster::new("abc", |_| {});
     cluster.run(MS(3000));
     assert_eq!(cluster.holders(), [0]);
     cluster.effects.check_answers[0] = CheckAnswer::Slow(300);
@@ -492,7 +491,7 @@ fn is_healthy(cluster: &TestCluster) -> bool {
 #[test]
 fn the_standby_of_an_active_standby_service_is_no_problem() {
     use CheckAnswer::{Sick, Well};
-    let mut cluster = TestCluster::fixed_config("abc", |_| {});
+    let mut cluster = TestCluster::new("abc", |_| {});
     for answers in [[Well, Sick, Sick], [Sick, Well, Sick], [Well, Sick, Sick]] {
         cluster.effects.check_answers = answers.to_vec();
         cluster.run(MS(30_000));
@@ -509,14 +508,14 @@ fn a_server_that_fails_a_check_for_all_is_a_problem() {
         &[[Well, Well, Sick], [Well, Sick, Sick]][..],
         &[[Well, Sick, Sick], [Well, Well, Sick], [Well, Sick, Sick]],
     ] {
-        let mut cluster = TestCluster::fixed_config("abc", |_| {});
+        let mut cluster = TestCluster::new("abc", |_| {});
         for answers in steps {
             cluster.effects.check_answers = answers.to_vec();
             cluster.run(MS(10_000));
         }
         assert!(!is_healthy(&cluster));
     }
-    let mut cluster = TestCluster::fixed_config("abc", |config| {
+    let mut cluster = TestCluster::new("abc", |config| {
         config.systems[0].items[0].checks[0].passes_on = Some(PassesOn::All)
     });
     cluster.effects.check_answers = vec![Well, Sick, Sick];

@@ -21,7 +21,7 @@ fn host_has(cluster: &mut TestCluster, node: usize, has: bool) {
 
 /// Three servers with an item that has this setting for `isolated`. It is at home on the first.
 fn cluster(isolated: IsolationPolicy) -> TestCluster {
-    let mut cluster = TestCluster::fixed_config("abc", |config| {
+    let mut cluster = TestCluster::new("abc", |config| {
         config.systems[0].items[0].checks.clear();
         config.systems[0].items[0].policy.isolated = isolated;
     });

@@ -79,7 +79,7 @@ fn it_returns_after_an_uninterrupted_while() {
 
 /// Returns a cluster whose first server holds the item, which has no health checks.
 fn cluster() -> TestCluster {
-    let mut cluster = TestCluster::fixed_config("abc", |config| {
+    let mut cluster = TestCluster::new("abc", |config| {
         config.systems[0].items[0].checks.clear();
         config.timing.mature = MATURE;
     });
@@ -121,7 +121,8 @@ fn an_item_without_a_link_moves_at_once_and_returns_when_it_has_had_it_for_a_whi
 /// and reports only what is wrong with it.
 #[test]
 fn the_fault_of_an_item_ends_with_its_old_form() {
-    let mut cluster = cluster();
+    let mut cluster = TestCluster::fixed_config("abc", |config| config.systems[0].items[0].checks.clear());
+    cluster.run(MS(1000));
     lose(&mut cluster, 0);
     lose(&mut cluster, 1);
     cluster.run(MS(1000));
@@ -184,7 +185,7 @@ fn a_node_without_a_quorum_keeps_what_it_has() {
 
 #[test]
 fn an_exclusive_item_is_released_at_once() {
-    let mut cluster = TestCluster::fixed_config("abc", |config| {
+    let mut cluster = TestCluster::new("abc", |config| {
         config.systems[0].items[0].checks.clear();
         config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
     });
@@ -201,7 +202,7 @@ fn an_exclusive_item_is_released_at_once() {
 
 #[test]
 fn link_and_checks_must_both_be_healthy() {
-    let mut cluster = TestCluster::fixed_config("abc", |_| {});
+    let mut cluster = TestCluster::new("abc", |_| {});
     cluster.run(MS(3000));
     lose(&mut cluster, 0);
     cluster.run(MS(100));

@@ -9,7 +9,7 @@ use crate::testing::cluster::{CheckAnswer, ITEM, MS, TestCluster};
 
 /// Starts four servers, so that a quorum is left without the holder, which is the first one.
 fn started(change: impl Fn(&mut Config)) -> TestCluster {
-    let mut cluster = TestCluster::fixed_config("abcd", change);
+    let mut cluster = TestCluster::new("abcd", change);
     cluster.run(MS(8000));
     assert_eq!(causes(&mut cluster), [Reason::Home]);
     cluster

@@ -96,12 +96,11 @@ impl TestCluster {
         }
     }
 
-    /// Replaces a node of [`SimProtocol::FixedConfig`] by its next generation, which has had no
-    /// input yet.
+    /// Replaces a node by its next generation. With a fixed config, that has had no input yet.
     pub(crate) fn restore(&mut self, at: usize) {
         self.kill(at);
         self.fleet.power_on(at);
-        let config = self.hosts[at].config.clone().expect("the host has a fixed config");
+        let Some(config) = self.hosts[at].config.clone() else { return self.start(at) };
         self.hosts[at].more_addrs.clone_from(&config.my().more);
 
         let machine = &mut self.fleet.machines[at];

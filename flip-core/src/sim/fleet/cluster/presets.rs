@@ -8,7 +8,8 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::TestCluster;
-use crate::config::{CheckKind, Config, DEFAULT_PORT};
+use super::files::file_of;
+use crate::config::{Config, DEFAULT_PORT};
 use crate::embedded::{MemberSettings, MemberTiming};
 use crate::sim::SimProtocol;
 use crate::sim::fleet::files::LEADER;
@@ -165,17 +166,32 @@ impl TestCluster {
     }
 }
 
-/// Nodes without a catalog, between which nothing takes time.
+/// Returns a config for each letter, with one item that has a check. `change` adjusts them.
+fn configs(ids: &str, change: impl Fn(&mut Config)) -> impl Iterator<Item = Config> {
+    ids.chars().map(move |id| {
+        let mut config = testing::config(ids, &id.to_string());
+        config.systems[0].items = testing::items(1);
+        config.systems[0].items[0].checks = vec![testing::program_check("/x")];
+        change(&mut config);
+        config
+    })
+}
+
+/// Clusters in which nothing takes time.
 impl TestCluster {
-    /// Starts a node for each letter, with one item that has a check. `change` adjusts the configs.
+    /// Starts a daemon for each letter, with one item that has a check. `change` adjusts the configs.
+    pub(crate) fn new(ids: &str, change: impl Fn(&mut Config)) -> Self {
+        let mut cluster = Self::empty(0, SimProtocol::Agreement);
+        for config in configs(ids, change) {
+            cluster.add_daemon(file_of(&config));
+        }
+        cluster.settle();
+        cluster
+    }
+
+    /// Like [`Self::new`] without catalogs, for tests that swap configs, or build one that no file has.
     pub(crate) fn fixed_config(ids: &str, change: impl Fn(&mut Config)) -> Self {
-        Self::from_configs(ids.chars().map(|id| {
-            let mut config = testing::config(ids, &id.to_string());
-            config.systems[0].items = testing::items(1);
-            config.systems[0].items[0].checks = vec![testing::check(CheckKind::Lua { script: "x".into() })];
-            change(&mut config);
-            config
-        }))
+        Self::from_configs(configs(ids, change))
     }
 
     /// Starts a node for each config, all at once.

@@ -1,0 +1,95 @@
+//! Writes a config that a test has built as the file that a user would write for it.
+
+use std::fmt::Debug;
+
+use serde_json::{Map, Value, json};
+
+use crate::base::time::millis;
+use crate::config::{Check, CheckKind, Config, Item, System};
+use crate::sim::fleet::startup::read_file;
+
+/// # Panics
+/// If the config has something that this function does not write, or that no file can say.
+pub(super) fn file_of(config: &Config) -> String {
+    let servers = config.servers.iter().map(|server| {
+        let systems = Vec::from_iter(server.systems.iter().map(|at| &config.systems[*at].name));
+        (server.id.clone(), json!({"ip": server.addr.ip(), "port": server.addr.port(), "systems": systems}))
+    });
+    let systems = config.systems.iter().map(|system| (system.name.clone(), system_entry(config, system)));
+    let file = json!({
+        "id": config.my().id,
+        "profile": "fast",
+        "mature": millis(config.timing.mature),
+        "digest_interval": millis(config.timing.digest_interval),
+        "hook_timeout": millis(config.timing.hook_timeout),
+        "lease": millis(config.lease),
+        "quorum": config.quorum,
+        "drained_as_last_resort": config.rules.drained_as_last_resort,
+        "servers": Map::from_iter(servers),
+        "cluster": {"system": Map::from_iter(systems)},
+    });
+
+    let text = without_nulls(file).to_string();
+    let loaded = read_file(&text).config;
+    let [loaded, built] = [&loaded, config]
+        .map(|config| format!("{:#?}", (&config.timing, &config.rules, &config.voters, &config.systems)));
+    assert_eq!(loaded.lines().zip(built.lines()).find(|(loaded, built)| loaded != built), None);
+    text
+}
+
+fn system_entry(config: &Config, system: &System) -> Value {
+    json!({
+        "type": word(system.kind),
+        "alive": system.alive,
+        "down": system.down,
+        "fall": system.hooks.fall,
+        "cool_down": millis(system.hooks.cool_down),
+        "timeout": system.hooks.timeout.map(millis),
+        "observe_interval": system.hooks.observe_interval.map(millis),
+        "checks": Vec::from_iter(system.checks.iter().map(check_entry)),
+        "data": Vec::from_iter(system.items.iter().map(|item| item_entry(config, item))),
+    })
+}
+
+fn item_entry(config: &Config, item: &Item) -> Value {
+    json!({
+        "name": item.name,
+        "prefer": item.prefer.map(|at| &config.servers[at].id),
+        "isolated": word(item.policy.isolated),
+        "failback": item.policy.failback.to_string().parse::<Value>().ok(),
+        "when_all_fail": word(item.policy.when_all_fail),
+        "checks": Vec::from_iter(item.checks.iter().map(check_entry)),
+    })
+}
+
+fn check_entry(check: &Check) -> Value {
+    let mut entry = match &check.kind {
+        CheckKind::Exec { command, .. } => json!({"type": "exec", "command": command}),
+        CheckKind::Ping { ip } => json!({"type": "ping", "ip": ip}),
+        CheckKind::Postgres { login, role, .. } => {
+            json!({"type": "postgres", "user": login.user, "role": role.map(word)})
+        }
+        other => panic!("{other} needs `TestCluster::fixed_config`"),
+    };
+    entry["interval"] = millis(check.interval).into();
+    entry["timeout"] = millis(check.timeout).into();
+    entry["rise"] = check.rise.into();
+    entry["fall"] = check.fall.into();
+    entry["passes_on"] = check.passes_on.map(word).into();
+    entry
+}
+
+fn word(variant: impl Debug) -> String {
+    format!("{variant:?}").to_lowercase()
+}
+
+fn without_nulls(value: Value) -> Value {
+    match value {
+        Value::Array(values) => values.into_iter().map(without_nulls).collect(),
+        Value::Object(map) => {
+            let given = map.into_iter().filter(|(_, value)| !value.is_null());
+            given.map(|(key, value)| (key, without_nulls(value))).collect()
+        }
+        other => other,
+    }
+}

@@ -73,6 +73,9 @@ impl Items {
     /// finishes its search for the other servers (*discovery*). Until then, the item's holder may
     /// just not have answered yet, or another daemon may be running under this node's id.
     pub(crate) fn may_take_without_quorum(&self, base: &LowerLayers, at: ItemRef, now: Time) -> bool {
-        base.members.is_discovery_done(&base.cx, now) && base.cx.isolation_policy(at) == IsolationPolicy::Take
+        let LowerLayers { cx, members, .. } = base;
+        members.is_discovery_done(cx, now)
+            && members.handshakes_end(cx, now).is_none()
+            && cx.isolation_policy(at) == IsolationPolicy::Take
     }
 }

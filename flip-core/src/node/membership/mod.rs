@@ -116,6 +116,8 @@ pub(crate) struct Membership {
     stall_backoff: StallBackoff,
     pub(crate) has_quorum: bool,
     pub(crate) ever_had_quorum: bool,
+    /// When this node first challenged another server, which shows that one is running.
+    pub(crate) first_heard_at: Option<Time>,
     /// When this node first saw a quorum.
     pub(crate) first_quorum_at: Option<Time>,
     /// Since when this node has seen a quorum without a break.
@@ -154,6 +156,7 @@ impl Membership {
             stall_backoff: StallBackoff::default(),
             has_quorum: false,
             ever_had_quorum: false,
+            first_heard_at: None,
             first_quorum_at: None,
             quorum_since: None,
             leaving: None,
@@ -189,6 +192,7 @@ impl Membership {
             stall_backoff: _,
             has_quorum: _,
             ever_had_quorum: _,
+            first_heard_at: _,
             first_quorum_at: _,
             quorum_since: _,
             leaving,

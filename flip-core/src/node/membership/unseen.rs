@@ -6,6 +6,7 @@
 //! may declare the server down in a verdict.
 
 use crate::base::event::CaseCause;
+use crate::base::time::Time;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
 use crate::node::membership::greetings::mass_join_delay;
@@ -46,6 +47,16 @@ impl Membership {
         if needs_another_round {
             cx.timers.set(NodeTimer::NeverSeen, cx.now + cx.config.timing.window());
         }
+        if let Some(end) = self.handshakes_end(cx, cx.now) {
+            cx.timers.set_earlier(NodeTimer::NeverSeen, end);
+        }
+    }
+
+    /// Returns until when the first handshakes of this node may still bring it a quorum, or the news
+    /// that it is a second daemon. Behind a slow link, they begin late.
+    pub(crate) fn handshakes_end(&self, cx: &Ctx, now: Time) -> Option<Time> {
+        let began = self.first_heard_at.filter(|at| at.since(cx.started) < cx.startup_grace())?;
+        Some(began + cx.startup_grace()).filter(|end| now < *end && !self.ever_had_quorum)
     }
 
     /// Returns whether a server was never seen, has no case yet, and is for this node to examine.

@@ -41,7 +41,8 @@ pub fn corpus() -> anyhow::Result<Vec<Entry>> {
     Ok(entries)
 }
 
-/// Runs the cases on `jobs` threads, perhaps with a planted bug. Returns a line for each that fails.
+/// Runs the cases on `jobs` threads, perhaps with a planted bug. Returns a line for each that
+/// fails.
 #[must_use]
 pub fn failures_in(corpus: &[Entry], world: &World, bug: Option<Bug>, jobs: usize) -> Vec<String> {
     let failures = side_by_side(corpus.len() as u64, jobs, |at| {

@@ -30,7 +30,8 @@ impl Default for Scale {
 
 impl Scale {
     /// Returns how many steps may follow an input at once, if there are more items than one turn
-    /// visits. Renewals wait in the socket behind other datagrams, so each of those has to be cheap.
+    /// visits. Renewals wait in the socket behind other datagrams, so each of those has to be
+    /// cheap.
     pub(crate) const fn steps_per_input(self) -> usize {
         self.items_per_turn.div_ceil(32)
     }

@@ -96,7 +96,8 @@ impl Swim {
         self.runtime.min_probe_period = period;
     }
 
-    /// Runs the timers that are due. A probe that begins waits longer by the `round_trip` to its peer.
+    /// Runs the timers that are due. A probe that begins waits longer by the `round_trip` to its
+    /// peer.
     pub(crate) fn handle_timeout_with(&mut self, now: Time, round_trip: impl FnOnce(Peer) -> Duration) {
         let before = self.runtime.open_probe;
         self.handle_timeout(now);

@@ -39,8 +39,8 @@ pub(super) struct SlowLinks {
     pub(super) at_ms: Option<u64>,
     /// How long it takes to grow from nothing.
     pub(super) ramp_ms: u64,
-    /// True if the round trip fits `ping_timeout` and the lease. Such a delay excuses nothing, and is
-    /// never healed.
+    /// True if the round trip fits `ping_timeout` and the lease. Such a delay excuses nothing, and
+    /// is never healed.
     pub(super) fits: bool,
 }
 

@@ -19,7 +19,8 @@ use crate::node::membership::Membership;
 use crate::report::status::PROBLEMS_FACT;
 use crate::wire::message::{MemberId, Message, ScriptFacts};
 
-/// The form of [`ServerScriptFacts::lacks_quorum`] on the wire. As a fact, older releases pass it on.
+/// The form of [`ServerScriptFacts::lacks_quorum`] on the wire. As a fact, older releases pass it
+/// on.
 const NO_QUORUM_FACT: &str = "flip/no-quorum";
 
 /// A script's change to this node's facts.

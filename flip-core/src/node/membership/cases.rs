@@ -125,8 +125,8 @@ impl Membership {
             return Duration::ZERO;
         }
 
-        // That server has asked after a quarter of `ping_timeout`, and its pong may still come. A Down
-        // ballot shows that it has not. One more ping makes up for the rounding.
+        // That server has asked after a quarter of `ping_timeout`, and its pong may still come. A
+        // Down ballot shows that it has not. One more ping makes up for the rounding.
         let timing = &cx.config.timing;
         let is_confirmed = self.is_near_verdict(cx, server, cx.now);
         let rest_of_timeout =

@@ -52,8 +52,8 @@ impl Membership {
         }
     }
 
-    /// Returns until when the first handshakes of this node may still bring it a quorum, or the news
-    /// that it is a second daemon. Behind a slow link, they begin late.
+    /// Returns until when the first handshakes of this node may still bring it a quorum, or the
+    /// news that it is a second daemon. Behind a slow link, they begin late.
     pub(crate) fn handshakes_end(&self, cx: &Ctx, now: Time) -> Option<Time> {
         let began = self.first_heard_at.filter(|at| at.since(cx.started) < cx.startup_grace())?;
         Some(began + cx.startup_grace()).filter(|end| now < *end && !self.ever_had_quorum)

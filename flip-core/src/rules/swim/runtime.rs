@@ -106,10 +106,11 @@ impl FocaRuntime {
 
     /// Gives the open probe more time. foca's own waits cannot be changed while it runs.
     pub(super) fn extend_probe(&mut self, round_trip: Duration) {
-        let is_of_probe = |_: &_, timer: &mut PendingTimer| {
+        let is_of_probe = |(_, timer): &(_, PendingTimer)| {
             matches!(timer.event, Timer::SendIndirectProbe { .. } | Timer::ProbeRandomMember(_))
         };
-        let timers: Vec<_> = self.timers.extract_if(.., is_of_probe).collect();
+        let timers: BTreeMap<_, _>;
+        (timers, self.timers) = std::mem::take(&mut self.timers).into_iter().partition(is_of_probe);
 
         // The probes by way of others come first, and need two round trips before the next probe.
         let mut earliest = None;

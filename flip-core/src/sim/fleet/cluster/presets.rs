@@ -179,7 +179,8 @@ fn configs(ids: &str, change: impl Fn(&mut Config)) -> impl Iterator<Item = Conf
 
 /// Clusters in which nothing takes time.
 impl TestCluster {
-    /// Starts a daemon for each letter, with one item that has a check. `change` adjusts the configs.
+    /// Starts a daemon for each letter, with one item that has a check. `change` adjusts the
+    /// configs.
     pub(crate) fn new(ids: &str, change: impl Fn(&mut Config)) -> Self {
         let mut cluster = Self::empty(0, SimProtocol::Agreement);
         for config in configs(ids, change) {
@@ -189,7 +190,8 @@ impl TestCluster {
         cluster
     }
 
-    /// Like [`Self::new`] without catalogs, for tests that swap configs, or build one that no file has.
+    /// Like [`Self::new`] without catalogs, for tests that swap configs, or build one that no file
+    /// has.
     pub(crate) fn fixed_config(ids: &str, change: impl Fn(&mut Config)) -> Self {
         Self::from_configs(configs(ids, change))
     }

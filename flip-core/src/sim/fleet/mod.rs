@@ -46,13 +46,14 @@ pub(super) use self::mode::Mode;
 pub use self::network::Congestion;
 use self::network::{Connection, NetworkFaults, Packet};
 use self::referee::Referee;
-pub(super) use self::referee::{Foul, FoulKind};
+pub(super) use self::referee::Foul;
 #[cfg(feature = "sweeps")]
 pub(super) use self::{
     disk::WRITE_TIME,
     handlers::HandlerBehavior,
     node::describe,
     program::{Program, Role},
+    referee::FoulKind,
     services::CheckFailure,
     startup::read_file,
 };

@@ -205,7 +205,7 @@ fn move_first_item(world: &mut ChurnWorld) -> (u64, Duration) {
     (world.judge.watch_gaps, world.longest_gap) = (true, Duration::ZERO);
     world.command(from, Command::Drain { server: name_of(from) }, Request::Hinted);
     assert!(world.run_until(2000, |world| holder(world).is_some_and(|to| to != from)));
-    let moved = (token(&world), world.longest_gap);
+    let moved = (token(world), world.longest_gap);
     world.judge.watch_gaps = false;
     world.command(from, Command::Undrain { server: name_of(from) }, Request::Hinted);
     world.run_for(30_000);

@@ -1,5 +1,7 @@
 //! Helpers for the unit tests of this crate.
 
+mod daemons;
+
 use std::time::Duration;
 
 use crate::base::id::ShortId;

@@ -6,13 +6,11 @@
 //! | module | job |
 //! | --- | --- |
 //! | `presets` | clusters to begin with: daemons, members of the library, or fixed configs |
-//! | `files` | the config file for a `Config` |
 //! | `host` | starts, stops and pauses |
 //! | `tap` | the packets, and faults that only some of them meet |
 //! | `effects` | hooks and health checks |
 
 mod effects;
-mod files;
 mod host;
 mod presets;
 mod tap;
@@ -29,7 +27,7 @@ pub(crate) use self::presets::{MemberOptions, daemon_file, daemon_files, host_ip
 use self::tap::Tap;
 pub(crate) use super::Disk;
 pub(crate) use super::network::{Packet, PacketKind};
-pub(crate) use super::startup::KEY;
+pub(crate) use super::startup::{KEY, read_file};
 use super::{Exit, Fleet, FleetEvent, Foul, Mode, Observation, RunEvent};
 use crate::base::event::{Event, ItemState};
 use crate::base::id::ItemRef;
@@ -39,8 +37,7 @@ use crate::config::Config;
 use crate::interface::{Alert, ChangeOptions, FailureKind, NodeInput, StopReason};
 use crate::io::Command;
 use crate::node::Node;
-use crate::sim::SimProtocol;
-use crate::testing;
+use crate::sim::{SimProtocol, cipher};
 
 pub(crate) const MS: fn(u64) -> Duration = Duration::from_millis;
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
@@ -141,7 +138,8 @@ impl Mode for TestCluster {
 impl TestCluster {
     /// Returns a cluster without hosts, in which nothing takes time.
     pub(crate) fn empty(seed: u64, protocol: SimProtocol) -> Self {
-        testing::use_cheap_seal();
+        // Without optimization, the real cipher takes most of the time of a test.
+        cipher::choose(true);
         let pace = Some(Duration::ZERO..=Duration::ZERO);
         Self {
             fleet: Fleet {

@@ -45,8 +45,8 @@ pub(super) use self::machine::Machine;
 pub(super) use self::mode::Mode;
 pub use self::network::Congestion;
 use self::network::{Connection, NetworkFaults, Packet};
-use self::referee::Referee;
 pub(super) use self::referee::Foul;
+use self::referee::Referee;
 #[cfg(feature = "sweeps")]
 pub(super) use self::{
     disk::WRITE_TIME,

@@ -30,7 +30,7 @@ pub(super) struct Startup {
     pub(super) wait_reason: Option<WaitReason>,
 }
 
-pub(in crate::sim) fn read_file(text: &str) -> ServerFile {
+pub(crate) fn read_file(text: &str) -> ServerFile {
     let source = ConfigSource { file: "config", text };
     let overrides = ConfigOverrides::default();
     let (config, entry, seeds) = if config::is_join_config(text) {

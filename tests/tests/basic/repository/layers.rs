@@ -51,7 +51,7 @@ const FOLDERS: [Folder; 10] = [
         path: &["base"],
         layers: &[
             "coverage fitness hash limits secret shell text time",
-            "id",
+            "id scale",
             "codec event member_stage quorum",
             "voter_set",
         ],

@@ -8,14 +8,12 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::TestCluster;
-use super::files::file_of;
 use crate::config::{Config, DEFAULT_PORT};
 use crate::embedded::{MemberSettings, MemberTiming};
 use crate::sim::SimProtocol;
 use crate::sim::fleet::files::LEADER;
 use crate::sim::fleet::program::{Program, Role};
 use crate::sim::fleet::startup::read_file;
-use crate::testing;
 
 const LAN_PACE: RangeInclusive<Duration> = Duration::from_micros(200)..=Duration::from_millis(3);
 
@@ -166,36 +164,8 @@ impl TestCluster {
     }
 }
 
-/// Returns a config for each letter, with one item that has a check. `change` adjusts them.
-fn configs(ids: &str, change: impl Fn(&mut Config)) -> impl Iterator<Item = Config> {
-    ids.chars().map(move |id| {
-        let mut config = testing::config(ids, &id.to_string());
-        config.systems[0].items = testing::items(1);
-        config.systems[0].items[0].checks = vec![testing::program_check("/x")];
-        change(&mut config);
-        config
-    })
-}
-
-/// Clusters in which nothing takes time.
+/// Nodes without a catalog, between which nothing takes time.
 impl TestCluster {
-    /// Starts a daemon for each letter, with one item that has a check. `change` adjusts the
-    /// configs.
-    pub(crate) fn new(ids: &str, change: impl Fn(&mut Config)) -> Self {
-        let mut cluster = Self::empty(0, SimProtocol::Agreement);
-        for config in configs(ids, change) {
-            cluster.add_daemon(file_of(&config));
-        }
-        cluster.settle();
-        cluster
-    }
-
-    /// Like [`Self::new`] without catalogs, for tests that swap configs, or build one that no file
-    /// has.
-    pub(crate) fn fixed_config(ids: &str, change: impl Fn(&mut Config)) -> Self {
-        Self::from_configs(configs(ids, change))
-    }
-
     /// Starts a node for each config, all at once.
     pub(crate) fn from_configs(configs: impl IntoIterator<Item = Config>) -> Self {
         let mut cluster = Self::empty(0, SimProtocol::FixedConfig);

@@ -1,4 +1,4 @@
-//! Writes a config that a test has built as the file that a user would write for it.
+//! Starts daemons with a config that a test has built, by way of the file that says the same.
 
 use std::fmt::Debug;
 
@@ -6,11 +6,44 @@ use serde_json::{Map, Value, json};
 
 use crate::base::time::millis;
 use crate::config::{Check, CheckKind, Config, Item, System};
-use crate::sim::fleet::startup::read_file;
+use crate::sim::SimProtocol;
+use crate::testing;
+use crate::testing::cluster::{TestCluster, read_file};
+
+/// Returns a config for each letter, with one item that has a check. `change` adjusts them.
+fn configs(ids: &str, change: impl Fn(&mut Config)) -> impl Iterator<Item = Config> {
+    ids.chars().map(move |id| {
+        let mut config = testing::config(ids, &id.to_string());
+        config.systems[0].items = testing::items(1);
+        config.systems[0].items[0].checks = vec![testing::program_check("/x")];
+        change(&mut config);
+        config
+    })
+}
+
+/// Clusters in which nothing takes time.
+impl TestCluster {
+    /// Starts a daemon for each letter, with one item that has a check. `change` adjusts the
+    /// configs.
+    pub(crate) fn new(ids: &str, change: impl Fn(&mut Config)) -> Self {
+        let mut cluster = Self::empty(0, SimProtocol::Agreement);
+        for config in configs(ids, change) {
+            cluster.add_daemon(file_of(&config));
+        }
+        cluster.settle();
+        cluster
+    }
+
+    /// Like [`Self::new`] without catalogs, for tests that swap configs, or build one that no file
+    /// has.
+    pub(crate) fn fixed_config(ids: &str, change: impl Fn(&mut Config)) -> Self {
+        Self::from_configs(configs(ids, change))
+    }
+}
 
 /// # Panics
 /// If the config has something that this function does not write, or that no file can say.
-pub(super) fn file_of(config: &Config) -> String {
+fn file_of(config: &Config) -> String {
     let servers = config.servers.iter().map(|server| {
         let systems = Vec::from_iter(server.systems.iter().map(|at| &config.systems[*at].name));
         (server.id.clone(), json!({"ip": server.addr.ip(), "port": server.addr.port(), "systems": systems}))

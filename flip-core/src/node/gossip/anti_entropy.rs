@@ -117,9 +117,10 @@ impl Gossip {
         self.sync.knows_flags |= digest.marks == own.marks;
         cx.history.record_digest_comparison(cx.hash_of(server), differs, cx.now);
 
-        // With many servers or items, the whole state is long. While facts keep changing there, a
-        // difference is more likely news that is on its way than a loss.
-        let has_news = cx.now.since(self.sync.facts_changed_at) < limits::STALE_FACTS_TIMEOUT;
+        // With many servers or items, the whole state is long. While facts or the config keep
+        // changing there, a difference is more likely news that is on its way than a loss.
+        let has_news = cx.now.since(self.sync.facts_changed_at) < limits::STALE_FACTS_TIMEOUT
+            || members.has_other_config(server);
         let min_duration = if differs && cx.can_be_overloaded() && has_news {
             reached!("scale: a differing digest was taken for news");
             limits::STALE_FACTS_TIMEOUT

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use flip_core::config::IsolationPolicy;
-use flip_core::status::Status;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Who, vip};
 use flip_tests::until::until;
@@ -36,8 +35,9 @@ fn a_holder_whose_packets_come_late_keeps_its_address_without_much_traffic() {
     let at_rest = count_datagrams(&cluster, span);
 
     let _delay = cluster.lab().delay(holder, Duration::from_millis(300)).unwrap();
-    let is_measured = |status: &Status| status.members[holder].rtt_us > Some(250_000);
-    cluster.wait_for((holder + 1) % 3, TIMEOUT, is_measured).unwrap();
+    // A new round trip is no reason to send a watcher the status.
+    let is_measured = || cluster.status((holder + 1) % 3).unwrap().members[holder].rtt_us > Some(250_000);
+    until("the delay is measured", TIMEOUT, || cluster.log(holder), is_measured);
     let late = count_datagrams(&cluster, span);
 
     assert_eq!(cluster.status(holder).unwrap().generation, generation, "{}", cluster.log(holder));

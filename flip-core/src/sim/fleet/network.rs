@@ -38,7 +38,7 @@ pub struct NetworkFaults {
     pub(in crate::sim) isolates_chooser: bool,
 }
 
-/// A delay of all that one machine sends, or of all links. It outlasts the [`NetworkFaults`].
+/// A delay of all that one machine sends, or of all links. It outlasts the other faults.
 #[derive(Clone, Copy, Debug)]
 pub struct Congestion {
     pub sender: Option<usize>,

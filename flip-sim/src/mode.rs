@@ -1,4 +1,4 @@
-//! What a sweep needs of a kind of simulation, and how it runs and replays one case.
+//! The interface between a sweep and a kind of simulation, and the run and replay of one case.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ pub struct Report {
     pub violations: Vec<Violation>,
     /// The assumptions that have excused something, each with the longest overlap that it covered.
     pub excuses: BTreeMap<&'static str, Duration>,
-    /// What has happened or was judged, and how often.
+    /// The number of events and judgements of each kind.
     pub counts: Vec<(&'static str, usize)>,
     /// One line for each notable event, if that was asked for.
     pub timeline: Vec<String>,

@@ -42,7 +42,7 @@ pub struct NetworkFaults {
 #[derive(Clone, Copy, Debug)]
 pub struct Congestion {
     pub sender: Option<usize>,
-    /// What it adds to a round trip.
+    /// The time that it adds to a round trip.
     pub round_trip: Duration,
     pub since: Time,
     /// How long it takes to grow from nothing.

@@ -42,7 +42,7 @@ impl FoulKind {
     }
 }
 
-/// What the machines have done so far.
+/// The tokens and voter sets that the machines have used so far.
 #[derive(Default)]
 pub struct Referee {
     tokens: BTreeMap<String, HighestToken>,

@@ -20,7 +20,7 @@ use crate::sim::fleet::disk::WRITE_TIME;
 use crate::sim::fleet::startup::read_file;
 use crate::sim::fleet::{FleetEvent, Machine, RunEvent};
 
-/// What a test knows of a host, besides its [`Machine`].
+/// The state of a host that only tests have, besides its [`Machine`].
 #[derive(Default)]
 pub(crate) struct Host {
     /// The config of the next start; none if that reads the machine's file.

@@ -106,15 +106,15 @@ impl FocaRuntime {
 
     /// Gives the open probe more time. foca's own waits cannot be changed while it runs.
     pub(super) fn extend_probe(&mut self, round_trip: Duration) {
-        let is_of_probe = |(_, timer): &(_, PendingTimer)| {
+        let of_probe = self.timers.iter().filter(|(_, timer)| {
             matches!(timer.event, Timer::SendIndirectProbe { .. } | Timer::ProbeRandomMember(_))
-        };
-        let timers: BTreeMap<_, _>;
-        (timers, self.timers) = std::mem::take(&mut self.timers).into_iter().partition(is_of_probe);
+        });
+        let keys: Vec<_> = of_probe.map(|(key, _)| *key).collect();
 
         // The probes by way of others come first, and need two round trips before the next probe.
         let mut earliest = None;
-        for ((due, serial), timer) in timers {
+        for (due, serial) in keys {
+            let timer = self.timers.remove(&(due, serial)).expect("it was just found");
             let due = earliest.map_or(due + round_trip, |earliest: Time| earliest.max(due));
             earliest = Some(due + 2 * round_trip);
             self.timers.insert((due, serial), timer);

@@ -9,6 +9,7 @@ use flip_lab::local::{KEY, Local, free_port};
 use flip_lab::until::{until, until_ok};
 use serde_json::{Map, Value, json};
 
+use crate::support::run::Daemons;
 use crate::support::{TIMEOUT, flip, text};
 
 /// Writes the config of some servers with the item `x` and the default profile.
@@ -31,12 +32,6 @@ fn edit_file(local: &Local, change: impl FnOnce(&mut Value)) {
     let mut config = read_file(local);
     change(&mut config);
     fs::write(local.config(), config.to_string()).unwrap();
-}
-
-/// Runs a command on server `a`. The error is what it printed.
-fn run(local: &Local, words: &[&str]) -> Result<(), String> {
-    let output = local.command_about(0, words).output().unwrap();
-    if output.status.success() { Ok(()) } else { Err(text(&output.stderr)) }
 }
 
 fn holder<'a>(status: &'a Status, item: &str) -> Option<&'a str> {
@@ -83,8 +78,8 @@ fn edits_survive_a_restart_with_a_file_that_check_and_reload_refuse() {
     // No server takes part in this system, so it needs no privileges.
     edit_file(&local, |config| config["cluster"]["system"]["ip"] = json!({"config": {"interface": "lo"}}));
     start(&mut local, 1);
-    run(&local, &["item", "add", "items", "y"]).unwrap();
-    run(&local, &["item", "add", "ip", "192.0.2.1"]).unwrap();
+    local.flip(0, &["item", "add", "items", "y"]).ok();
+    local.flip(0, &["item", "add", "ip", "192.0.2.1"]).ok();
 
     edit_file(&local, |config| {
         config["version"] = json!(1);
@@ -92,8 +87,7 @@ fn edits_survive_a_restart_with_a_file_that_check_and_reload_refuse() {
     });
     let file = local.config();
     for words in [&["check", "--config", file.to_str().unwrap()][..], &["reload", "--dry-run"], &["reload"]] {
-        let error = run(&local, words).unwrap_err();
-        assert!(error.contains("192.0.2.1"), "{words:?}: {error}");
+        local.flip(0, words).fails().warns("192.0.2.1");
     }
 
     local.kill(0).unwrap();
@@ -101,8 +95,8 @@ fn edits_survive_a_restart_with_a_file_that_check_and_reload_refuse() {
     let objects = |status: &Status| status.problems().any(|it| it == "a cannot apply the latest config");
     local.until_all(1, TIMEOUT, |status| holder(status, "y") == Some("a") && objects(status));
 
-    run(&local, &["item", "remove", "ip", "192.0.2.1"]).unwrap();
-    run(&local, &["reload"]).unwrap();
+    local.flip(0, &["item", "remove", "ip", "192.0.2.1"]).ok();
+    local.flip(0, &["reload"]).ok();
     local.until_all(1, TIMEOUT, |status| status.items.iter().any(|it| it.item == "shop") && !objects(status));
 }
 
@@ -115,7 +109,7 @@ fn a_renamed_daemon_asks_its_service_manager_for_a_restart() {
         config["version"] = json!(1);
         config["servers"]["d"] = config["servers"].as_object_mut().unwrap().remove("c").unwrap();
     });
-    until_ok("the reload", TIMEOUT, || run(&local, &["reload"]));
+    until_ok("the reload", TIMEOUT, || local.flip(0, &["reload"]).result());
     until("the exit", TIMEOUT, || local.log(2), || local.log(2).contains("renamed to d"));
     assert_eq!(local.wait(2).unwrap().code(), Some(1));
 

@@ -4,9 +4,14 @@
 pub mod http;
 pub mod one;
 pub mod released;
+pub mod run;
 
 use std::path::Path;
 use std::time::Duration;
+
+use flip_core::status::Status;
+use flip_lab::local::Local;
+use serde_json::{Map, Value};
 
 /// The path of the program under test.
 pub const FLIP: &str = env!("CARGO_BIN_EXE_flip");
@@ -21,4 +26,18 @@ pub fn flip() -> &'static Path {
 /// Returns the output of a program as text.
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
+}
+
+/// Starts daemons on loopback. The arguments are those of [`Local::prepare`].
+pub fn started(servers: usize, arbiters: usize, items: &[&str], extra: Map<String, Value>) -> Local {
+    let mut local = Local::prepare(flip(), servers, arbiters, items, extra).unwrap();
+    (0..servers).for_each(|n| local.start(n).unwrap());
+    local
+}
+
+/// Like [`started`], and waits until all are healthy.
+pub fn healthy(servers: usize, arbiters: usize, items: &[&str], extra: Map<String, Value>) -> Local {
+    let local = started(servers, arbiters, items, extra);
+    local.until_all(servers, TIMEOUT, Status::healthy);
+    local
 }

@@ -4,25 +4,25 @@
 mod differential;
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Command;
 
 use crate::support::flip;
+use crate::support::run::{Outcome, Run};
 
 fn examples() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/import")
 }
 
-fn run(folder: &Path, args: &[&str]) -> Output {
-    Command::new(flip()).current_dir(folder).args(args).output().unwrap()
+fn run(folder: &Path, args: &[&str]) -> Outcome {
+    Command::new(flip()).current_dir(folder).args(args).run()
 }
 
-fn import(folder: &Path, args: &[&str]) -> (Option<i32>, String, String) {
-    let out = run(folder, &[&["import"], args].concat());
-    (out.status.code(), String::from_utf8(out.stdout).unwrap(), String::from_utf8(out.stderr).unwrap())
+fn import(folder: &Path, args: &[&str]) -> Outcome {
+    run(folder, &[&["import"], args].concat())
 }
 
 /// Writes a file and imports it.
-fn import_bytes(name: &str, bytes: &[u8]) -> (Option<i32>, String, String) {
+fn import_bytes(name: &str, bytes: &[u8]) -> Outcome {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join(name), bytes).unwrap();
     import(dir.path(), &[name])
@@ -40,7 +40,8 @@ fn each_example_becomes_its_config() {
         let mut names: Vec<_> =
             files.map(|file| file.file_name().unwrap().to_str().unwrap().to_owned()).collect();
         names.sort();
-        let (code, config, said) = import(&folder, &names.iter().map(String::as_str).collect::<Vec<_>>());
+        let Outcome { code, stdout: config, stderr: said, .. } =
+            import(&folder, &names.iter().map(String::as_str).collect::<Vec<_>>());
         let said = format!("{said}exit code {}\n", code.unwrap());
         for (name, text) in [("expected.json", config), ("expected.txt", said)] {
             let file = folder.join(name);
@@ -57,7 +58,11 @@ fn each_example_becomes_its_config() {
 fn the_encoding_and_the_line_ends_do_not_matter() {
     let text = std::fs::read_to_string(examples().join("two-hosts/scripts/shop.inc")).unwrap()
         + "vrrp_instance a { # caf\u{e9}\n interface eth0\n virtual_ipaddress {\n 10.0.0.9\n }\n}\n";
-    let expected = import_bytes("a.conf", text.as_bytes());
+    let import = |bytes: &[u8]| {
+        let out = import_bytes("a.conf", bytes);
+        (out.code, out.stdout, out.stderr)
+    };
+    let expected = import(text.as_bytes());
     assert!(expected.1.contains("10.0.0.9"), "{expected:?}");
     let latin_1: Vec<u8> = text.chars().map(|c| u8::try_from(c).unwrap()).collect();
     for (what, bytes) in [
@@ -66,7 +71,7 @@ fn the_encoding_and_the_line_ends_do_not_matter() {
         ("tabs", text.replace(' ', "\t").into_bytes()),
         ("Latin-1", latin_1),
     ] {
-        assert_eq!(import_bytes("a.conf", &bytes), expected, "{what}");
+        assert_eq!(import(&bytes), expected, "{what}");
     }
 }
 
@@ -80,16 +85,11 @@ fn what_is_no_config_is_refused() {
         (b"VirtualInterfaces {\n eth0:10.0.0.9/24\n", "error: a.conf:1: this `{` is never closed"),
         (b"include a.conf\n", "error: a.conf:1: includes are nested more than"),
     ] {
-        let (code, config, said) = import_bytes("a.conf", bytes);
-        assert_eq!((code, config.as_str()), (Some(2), ""), "{said}");
-        assert!(said.starts_with(error), "{said}");
+        let out = import_bytes("a.conf", bytes).exits(2);
+        assert!(out.stdout.is_empty() && out.stderr.starts_with(error), "{out:?}");
     }
-    let (code, _, said) = import(&examples(), &["vippy/vippy.conf", "link/web1.env"]);
-    assert_eq!(code, Some(2));
-    assert!(
-        said.contains("vippy/vippy.conf is a vippy config, but link/web1.env is a LINK config"),
-        "{said}"
-    );
+    let mixed = import(&examples(), &["vippy/vippy.conf", "link/web1.env"]);
+    mixed.exits(2).warns("vippy/vippy.conf is a vippy config, but link/web1.env is a LINK config");
 }
 
 #[test]
@@ -98,27 +98,23 @@ fn an_existing_file_is_not_replaced() {
     let out = dir.path().join("cluster.json");
     let args = ["vippy.conf", "--out", out.to_str().unwrap()];
     let folder = examples().join("vippy");
-    let (code, printed, _) = import(&folder, &args);
-    assert_eq!((code, printed.as_str()), (Some(0), ""));
+    assert_eq!(import(&folder, &args).ok().stdout, "");
     let written = std::fs::read_to_string(&out).unwrap();
-    assert_eq!(written, import(&folder, &["vippy.conf"]).1);
+    assert_eq!(written, import(&folder, &["vippy.conf"]).stdout);
     std::fs::write(&out, "mine").unwrap();
-    let (code, _, said) = import(&folder, &args);
-    assert_eq!(code, Some(2));
-    assert!(said.contains("already exists"), "{said}");
+    import(&folder, &args).exits(2).warns("already exists");
     assert_eq!(std::fs::read_to_string(&out).unwrap(), "mine");
 }
 
 #[test]
 fn a_trial_is_one_more_line() {
     let folder = examples().join("two-hosts");
-    let (_, plain, _) = import(&folder, &["web1.conf", "web2.conf"]);
-    let (code, trial, _) = import(&folder, &["--trial", "web1.conf", "web2.conf"]);
+    let plain = import(&folder, &["web1.conf", "web2.conf"]).stdout;
+    let trial = import(&folder, &["--trial", "web1.conf", "web2.conf"]).ok().stdout;
     let more: Vec<_> = trial.lines().filter(|line| !plain.lines().any(|known| known == *line)).collect();
     let more: Vec<_> = more.into_iter().map(str::trim).collect();
     let comment = "// keepalived continues to manage the addresses until you run `flip trial end`.";
     assert_eq!(more, [comment, "\"trial\": true,"]);
-    assert_eq!(code, Some(0));
 }
 
 /// With keepalived, such a script gave the address away. Under flip it would succeed for ever.
@@ -133,10 +129,8 @@ fn a_check_that_stops_keepalived_is_named() {
          10.0.0.9\n }}\n track_script {{\n web\n }}\n}}\n"
     );
     std::fs::write(dir.path().join("keepalived.conf"), text).unwrap();
-    let (code, _, said) = import(dir.path(), &["keepalived.conf"]);
-    let expected =
-        format!("note: {path}, line 3: `service keepalived stop` has no effect on flip; use `exit 1`");
-    assert!(code == Some(0) && said.contains(&expected), "{said}");
+    let note = format!("note: {path}, line 3: `service keepalived stop` has no effect on flip; use `exit 1`");
+    import(dir.path(), &["keepalived.conf"]).ok().warns(&note);
 }
 
 /// The differential test does not compare these.
@@ -149,10 +143,10 @@ fn links_announcements_and_repeated_scripts_keep_their_meaning() {
         )
     };
     let rest = "global_defs {\n garp_master_delay 3\n}\nvrrp_sync_group g {\n group { i1 i2 }\n}\n";
-    let (_, config, _) = import_bytes("a.conf", (instance(1) + &instance(2) + rest).as_bytes());
-    assert!(config.contains("i1 has no address on eth0"), "{config}");
-    assert!(config.contains("/bin/up; /bin/up;;"), "{config}");
-    assert!(config.contains("garp_master_delay 3: not recognized"), "{config}");
+    import_bytes("a.conf", (instance(1) + &instance(2) + rest).as_bytes())
+        .prints("i1 has no address on eth0")
+        .prints("/bin/up; /bin/up;;")
+        .prints("garp_master_delay 3: not recognized");
 }
 
 /// The start of a file, and whether keepalived refuses it for a missing value.
@@ -177,8 +171,7 @@ const INVALID_LINES: [(&str, bool); 14] = [
 fn a_line_that_keepalived_refuses_is_not_called_ignored() {
     for (start, is_refused) in INVALID_LINES {
         let file = format!("{start}\n}}\nvrrp_instance b {{\n virtual_ipaddress {{\n 10.0.0.9\n }}\n}}\n");
-        let (code, _, said) = import_bytes("a.conf", file.as_bytes());
-        assert_eq!(code, Some(0), "{start}: {said}");
+        let said = import_bytes("a.conf", file.as_bytes()).ok().stderr;
         assert_eq!(said.contains("keepalived refuses this file"), is_refused, "{start}: {said}");
         assert_eq!(said.contains("ignored, as by keepalived"), !is_refused, "{start}: {said}");
     }
@@ -192,15 +185,16 @@ fn keepalived_refuses_the_lines_of_which_the_import_says_so() {
     for (start, is_refused) in INVALID_LINES {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, format!("{start}\n}}\n")).unwrap();
-        let out = Command::new("keepalived").args(["-t", "-f"]).arg(file.path()).output().unwrap();
-        assert_eq!(out.status.code() == Some(EXIT_CONFIG), is_refused, "{start}: {out:?}");
+        let out = Command::new("keepalived").args(["-t", "-f"]).arg(file.path()).run();
+        assert_eq!(out.code == Some(EXIT_CONFIG), is_refused, "{start}: {out:?}");
     }
 }
 
 #[test]
 fn a_placeholder_in_braces_is_a_lost_address() {
-    let (code, _, said) = import_bytes("a.conf", b"vrrp_instance a {\nvirtual_ipaddress {\n{{ vip }}\n}\n}");
-    assert!(code == Some(1) && said.contains("a.conf:3: `{ ... }` is not an address"), "{said}");
+    import_bytes("a.conf", b"vrrp_instance a {\nvirtual_ipaddress {\n{{ vip }}\n}\n}")
+        .exits(1)
+        .warns("a.conf:3: `{ ... }` is not an address");
 }
 
 /// Work that grows with the square of the size would take about a hundred times as long.
@@ -216,7 +210,7 @@ fn the_time_of_an_import_grows_with_the_size_of_the_file() {
     for file in [addresses, braces, unknown] {
         let time = |size| {
             let (text, start) = (file(size), std::time::Instant::now());
-            assert_eq!(import_bytes("a.conf", text.as_bytes()).0, Some(0));
+            assert_eq!(import_bytes("a.conf", text.as_bytes()).code, Some(0));
             start.elapsed()
         };
         // Other processes may disturb one measurement.
@@ -227,19 +221,15 @@ fn the_time_of_an_import_grows_with_the_size_of_the_file() {
 #[test]
 fn flip_check_accepts_the_config_once_the_addresses_are_filled_in() {
     let dir = tempfile::tempdir().unwrap();
-    let (_, config, _) = import(&examples().join("link"), &["web1.env"]);
+    let config = import(&examples().join("link"), &["web1.env"]).stdout;
     let digits = "8f3c0b6d5e1a49c7a2d4f60b9e7c1835d6a0f2b84c9e3175608bdf2a4c7e9130";
     let config = config.replace("\"key_file\": \"/etc/flip/key\"", &format!("\"key\": \"{digits}\""));
     std::fs::write(dir.path().join("cluster.json"), &config).unwrap();
     let check = ["check", "--id", "web1", "--config", "cluster.json"];
-    let refused = run(dir.path(), &check);
-    let said = String::from_utf8(refused.stderr).unwrap();
-    assert_eq!(refused.status.code(), Some(2));
-    assert!(said.contains("FILL IN the address of web1") && said.contains("servers.web1.ip"), "{said}");
+    run(dir.path(), &check).exits(2).warns("FILL IN the address of web1").warns("servers.web1.ip");
     let config = config.replace("FILL IN the address of web1", "10.0.0.1");
     std::fs::write(dir.path().join("cluster.json"), config).unwrap();
-    let accepted = run(dir.path(), &check);
-    assert_eq!(accepted.status.code(), Some(0), "{}", String::from_utf8(accepted.stderr).unwrap());
+    run(dir.path(), &check).ok();
 }
 
 /// A warning points to a line, and that is none of the file.
@@ -249,7 +239,6 @@ fn warnings_of_a_translated_file_say_whose_lines_they_show() {
     let file = folder.path().join("vippy.conf");
     let text = r#"{"secret": "us", "vips": [[{"interface": "lo", "ip": "127.9.9.9/32"}]], "nodes": ["127.9.1", "127.9.2"]}"#;
     std::fs::write(&file, text).unwrap();
-    let check = Command::new(flip()).args(["check", "--id", "127.9.1", "-c"]).arg(&file).output();
-    let said = String::from_utf8(check.unwrap().stderr).unwrap();
-    assert!(said.contains("vippy.conf, as converted by `flip import`:"), "{said}");
+    let check = Command::new(flip()).args(["check", "--id", "127.9.1", "-c"]).arg(&file).run();
+    check.warns("vippy.conf, as converted by `flip import`:");
 }

@@ -4,7 +4,7 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Command;
 
 use flip_core::config::{ClusterKey, bounds, to_json};
 use flip_core::status::Status;
@@ -13,18 +13,19 @@ use flip_lab::local::Local;
 use flip_lab::until::until;
 use serde_json::{Map, Value, json};
 
-use crate::support::{TIMEOUT, flip, text};
+use crate::support::run::{Daemons, Outcome, Run};
+use crate::support::{TIMEOUT, flip, started, text};
 
 const KEY: &str = "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
 
 /// Runs flip with the path of a file as its last argument.
-fn run_on(args: &[&str], content: &str) -> Output {
+fn run_on(args: &[&str], content: &str) -> Outcome {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, content).unwrap();
-    Command::new(flip()).args(args).arg(file.path()).output().unwrap()
+    Command::new(flip()).args(args).arg(file.path()).run()
 }
 
-fn check(config: &str) -> Output {
+fn check(config: &str) -> Outcome {
     run_on(&["check", "--id", "a", "--config"], config)
 }
 
@@ -36,8 +37,8 @@ fn config_with(system: &str, settings: Value) -> Value {
 /// Returns the system that `flip import` makes of a yaim.yml, and its messages.
 fn import_yaim(yaml: &str) -> (Value, String) {
     let out = run_on(&["import"], yaml);
-    let config = to_json(&text(&out.stdout)).unwrap_or_else(|| panic!("{}", text(&out.stderr)));
-    (config["cluster"]["system"]["ip"].clone(), text(&out.stderr))
+    let config = to_json(&out.stdout).unwrap_or_else(|| panic!("{}", out.stderr));
+    (config["cluster"]["system"]["ip"].clone(), out.stderr)
 }
 
 #[test]
@@ -67,8 +68,7 @@ fn yaml_that_yaim_does_not_use_is_refused_with_its_line() {
         ("b: 'x", ":2: invalid YAML"),
         (&format!("b: {}", "[".repeat(100_000)), ":2: "),
     ] {
-        let out = run_on(&["import"], &format!("dcs-type: etcd\n{rest}"));
-        assert!(out.status.code() == Some(2) && text(&out.stderr).contains(error), "{out:?}");
+        run_on(&["import"], &format!("dcs-type: etcd\n{rest}")).exits(2).warns(error);
     }
 }
 
@@ -102,8 +102,7 @@ fn the_message_names_the_cause_of_a_usual_mistake() {
         ("# web\nservers:\n  a: 1\n".to_owned(), "found YAML, expected JSON"),
         ("{\n# web\n}".to_owned(), "start a comment with //"),
     ] {
-        let said = text(&check(&config).stderr);
-        assert!(said.contains(cause), "{said}");
+        check(&config).warns(cause);
     }
 }
 
@@ -117,8 +116,8 @@ fn a_byte_order_mark_in_a_key_is_named_and_stays_a_part_of_it() {
     config["key_file"] = json!(file.path());
     let out = check(&config.to_string());
     let warning = "byte order mark (U+FEFF), so it is treated as a passphrase";
-    assert!(out.status.success() && text(&out.stderr).contains(warning), "{out:?}");
-    assert!(text(&run_on(&["key", "add", "--file"], &marked).stderr).contains("a byte order mark"));
+    out.ok().warns(warning);
+    run_on(&["key", "add", "--file"], &marked).warns("a byte order mark");
 }
 
 #[test]
@@ -126,8 +125,7 @@ fn a_file_with_a_token_or_a_key_that_is_too_large_is_refused() {
     let content = format!("{KEY}{}more", "\n".repeat(1 << 20));
     let api = format!("http://127.0.0.1:{}", flip_lab::local::free_port());
     for args in [&["status", "--api", &api, "--token-file"][..], &["key", "add", "--api", &api, "--file"]] {
-        let out = run_on(args, &content);
-        assert!(!out.status.success() && text(&out.stderr).contains("is too large"), "{args:?}: {out:?}");
+        run_on(args, &content).fails().warns("is too large");
     }
 }
 
@@ -142,18 +140,15 @@ fn files_that_never_end_are_not_read_to_their_end() {
     std::fs::write(&file, config.to_string()).unwrap();
     let capped = |config: &Path| {
         let script = r#"ulimit -d 1000000; exec timeout 60 "$0" check --id a --config "$1""#;
-        Command::new("sh").args(["-c", script]).arg(flip()).arg(config).output().unwrap()
+        Command::new("sh").args(["-c", script]).arg(flip()).arg(config).run()
     };
-    assert_eq!(capped(&file).status.code(), Some(0));
-    let out = capped(Path::new("/dev/zero"));
-    assert!(out.status.code() == Some(2) && text(&out.stderr).contains("is too large"), "{out:?}");
+    capped(&file).ok();
+    capped(Path::new("/dev/zero")).exits(2).warns("is too large");
 }
 
 fn start_alone(system: Value) -> Local {
     let extra = Map::from_iter([("cluster".to_owned(), json!({"system": {"items": system}}))]);
-    let mut local = Local::prepare(flip(), 1, 0, &[], extra).unwrap();
-    local.start(0).unwrap();
-    local
+    started(1, 0, &[], extra)
 }
 
 #[test]
@@ -167,11 +162,9 @@ fn an_export_that_is_too_large_with_indentation_can_be_loaded() {
     assert!(format!("{config:#}").len() > bounds::FILE_BYTES);
     std::fs::write(local.config(), config.to_string()).unwrap();
     local.start(0).unwrap();
-    let export =
-        || local.command_about(0, &["export", "--config", local.config().to_str().unwrap()]).output();
-    until("an export", TIMEOUT, || local.log(0), || export().unwrap().status.success());
-    let out = check(&text(&export().unwrap().stdout));
-    assert!(out.status.success() && text(&out.stdout).contains("20 items"), "{out:?}");
+    let export = || local.flip(0, &["export", "--config", local.config().to_str().unwrap()]);
+    until("an export", TIMEOUT, || local.log(0), || export().is_ok());
+    check(&export().stdout).ok().prints("20 items");
 }
 
 #[test]
@@ -180,7 +173,7 @@ fn printed_commands_work_for_odd_names_and_hooks_cannot_control_the_terminal() {
     let names = ["daily report", "it's", "$(echo x)", "a;b", "%41?#", "--force", "a\\b", "\u{fc}*"];
     let alive = json!(["/bin/sh", "-c", r"printf 'red\033[31m\a' >&2; exit 1"]);
     let local = start_alone(json!({"alive": alive, "down": "/bin/true", "fall": 1000, "data": names}));
-    let output = |words: &[&str]| text(&local.command_about(0, words).output().unwrap().stdout);
+    let output = |words: &[&str]| local.flip(0, words).stdout;
     for name in names {
         let mut line = None;
         let has_hint = || {
@@ -193,10 +186,10 @@ fn printed_commands_work_for_odd_names_and_hooks_cannot_control_the_terminal() {
         let flip_function = r#"flip() { c=$1; shift; "$FLIP" "$c" --id a --state-dir "$DIR" "$@"; }"#;
         let mut shell = Command::new("sh");
         shell.args(["-c", &format!("{flip_function}; {}", line.unwrap())]);
-        let out = shell.env("FLIP", flip()).env("DIR", local.state_dir()).output().unwrap();
+        let out = shell.env("FLIP", flip()).env("DIR", local.state_dir()).run();
         // The daemon may refuse while the hook runs, but it has found the item.
-        let said = text(&out.stdout) + &text(&out.stderr);
-        assert!(out.status.code() != Some(2) && !said.contains("no item"), "{name}: {said}");
+        let said = out.text();
+        assert!(out.code != Some(2) && !said.contains("no item"), "{name}: {said}");
     }
     let json = output(&["status", "--json"]);
     assert!(json.contains("red [31m") && !json.contains(r"\u001b"), "{json}");
@@ -207,8 +200,8 @@ fn printed_commands_work_for_odd_names_and_hooks_cannot_control_the_terminal() {
 fn flip_run_finds_the_item_of_a_unit_whose_dash_was_not_escaped() {
     let local = start_alone(json!({"alive": "memory_up", "down": "memory_down", "data": ["shop-db"]}));
     local.watch(0).unwrap().until(TIMEOUT, Status::healthy).unwrap();
-    let out = local.command_about(0, &["run", "shop/db"]).args(["--", "echo", "ran"]).output().unwrap();
-    assert_eq!(text(&out.stdout), "ran\n", "{out:?}");
+    let out = local.command_about(0, &["run", "shop/db"]).args(["--", "echo", "ran"]).run();
+    assert_eq!(out.stdout, "ran\n", "{out:?}");
 }
 
 fn released_status() -> Value {
@@ -217,7 +210,7 @@ fn released_status() -> Value {
 
 /// Runs a command against a stand-in for a daemon that has this status, accepts every command, and
 /// ends each stream with an error.
-fn run_with_status(status: Value, args: &[&str]) -> Output {
+fn run_with_status(status: Value, args: &[&str]) -> Outcome {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
@@ -238,7 +231,7 @@ fn run_with_status(status: Value, args: &[&str]) -> Output {
             stream.get_mut().write_all(response.as_bytes()).unwrap();
         }
     });
-    Command::new(flip()).args(args).args(["--api", &url]).output().unwrap()
+    Command::new(flip()).args(args).args(["--api", &url]).run()
 }
 
 #[test]
@@ -249,7 +242,7 @@ fn a_command_that_waits_reports_why_the_stream_ended() {
     }
     for args in [&["drain", "a"][..], &["trial", "end"], &["status", "--watch"]] {
         let out = run_with_status(status.clone(), args);
-        assert!(out.status.code() == Some(2) && text(&out.stderr).ends_with(": the reason\n"), "{out:?}");
+        assert!(out.code == Some(2) && out.stderr.ends_with(": the reason\n"), "{out:?}");
     }
 }
 
@@ -258,7 +251,7 @@ fn the_text_of_another_server_cannot_control_the_terminal() {
     let mut status = released_status();
     status["hints"] = json!(["hint\u{1b}[2J"]);
     status["items"][0]["failure"] = json!({"error": "hook\u{9b}2J\r", "failures": 1, "retry_ms": null});
-    let table = text(&run_with_status(status, &["status"]).stdout);
+    let table = run_with_status(status, &["status"]).stdout;
     assert!(table.contains("hint [2J") && table.contains("hook 2J"), "{table}");
     assert!(!table.contains(|c: char| c.is_control() && c != '\n'), "{table:?}");
 }
@@ -269,7 +262,7 @@ fn a_generated_key_gets_an_id_that_is_not_taken() {
     let key = |id| json!({"id": format!("{id:02x}"), "in_use": false, "in_config": false, "servers": []});
     status["keys"] = (1..=255).map(key).collect();
     let out = run_with_status(status, &["key", "add", "generate"]);
-    let key = blake3::Hash::from_hex(text(&out.stdout).trim()).unwrap();
+    let key = blake3::Hash::from_hex(out.stdout.trim()).unwrap();
     assert_eq!(key_id(&ClusterKey(key.into())), 0);
 }
 
@@ -281,7 +274,7 @@ fn a_private_key_without_line_breaks_is_not_quoted() {
     let tls = json!({"cert": key.path(), "key": key.path(), "client_ca": key.path()});
     config["admin"] = json!({"listen": "127.0.0.1:7600", "tls": tls});
 
-    let message = text(&check(&config.to_string()).stderr);
+    let message = check(&config.to_string()).stderr;
     assert!(message.contains("on a line of their own"), "{message}");
     assert!(!message.contains("AAAA") && !message.contains("65, 65"), "{message}");
 }
@@ -291,10 +284,7 @@ fn kubernetes_and_hetzner_cannot_share_a_token_file() {
     for (key, code) in [("token_file", 2), ("kube_token_file", 0), ("hcloud_token_file", 0)] {
         let settings = json!({"interface": "lo", key: "/run/token"});
         let system = json!({"pool": {"script": "kubernetes"}, "via": "hetzner_cloud", "config": settings});
-        let out = check(&config_with("ip", system).to_string());
-
-        let message = text(&out.stderr);
-        assert_eq!(out.status.code(), Some(code), "{key}: {message}");
+        let message = check(&config_with("ip", system).to_string()).exits(code).stderr;
         assert!(!message.contains("unknown key"), "{message}");
     }
 }

@@ -5,6 +5,7 @@ mod surface;
 use std::process::Command;
 
 use crate::support::released::read;
+use crate::support::run::Run;
 use crate::support::{TIMEOUT, flip};
 
 #[test]
@@ -16,8 +17,8 @@ fn every_command_and_flag_is_still_there() {
     for part in all.split("## ").filter(|part| !part.is_empty()) {
         let (name, options) = part.split_once('\n').unwrap();
         let words: Vec<_> = name.split(' ').skip(1).collect();
-        let out = Command::new(flip()).args(&words).arg("--help").output().unwrap();
-        let help = String::from_utf8(out.stdout).unwrap();
+        let out = Command::new(flip()).args(&words).arg("--help").run();
+        let help = out.stdout;
         let options = options.lines().map(str::trim).filter(|line| line.starts_with('-'));
         // A duration may still be a number of seconds.
         let options = options.map(|option| {
@@ -27,7 +28,7 @@ fn every_command_and_flag_is_still_there() {
         });
         missing
             .extend(options.filter(|option| !help.contains(option)).map(|option| format!("{name} {option}")));
-        if !out.status.success() {
+        if !out.is_ok() {
             missing.push(name.to_owned());
         }
     }

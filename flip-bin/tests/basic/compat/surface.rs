@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::sync::Arc;
 
+use crate::support::started;
 use flip_core::config::Profile;
 use flip_core::config::reference::{DefaultValue, Key, Values, sections};
 use flip_core::config::releases::{DOWNGRADE_TARGETS, new_keys, version_of_key};
@@ -151,8 +152,7 @@ fn hooks_and_plugins_still_find_all_of_the_lua_api() {
         ("plugins".to_owned(), json!(["watch"])),
         ("cluster".to_owned(), json!({"system": {"items": {"data": ["one"]}}})),
     ]);
-    let mut local = Local::prepare(flip(), 1, 0, &[], extra).unwrap();
-    local.start(0).unwrap();
+    let mut local = started(1, 0, &[], extra);
     let found = |name| local.log(0).contains(&format!("{name} found all"));
     until("both scripts end", TIMEOUT, || local.log(0), || found("items_up") && found("watch"));
 }

@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use super::{Page, code, sentence};
+use crate::support::run::Run;
 use crate::support::{flip, text};
 
 /// A command, an argument or an option, with its description.
@@ -68,9 +69,7 @@ impl Help {
 }
 
 fn flip_output(arguments: &str) -> String {
-    let output = Command::new(flip()).args(arguments.split_whitespace()).output().unwrap();
-    assert!(output.status.success(), "flip {arguments}: {}", text(&output.stderr));
-    text(&output.stdout)
+    Command::new(flip()).args(arguments.split_whitespace()).run().ok().stdout
 }
 
 /// Turns a line of an entry's description into Markdown that can be appended to the lines before it.

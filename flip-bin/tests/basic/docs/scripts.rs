@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use super::read;
+use crate::support::run::Run;
 use crate::support::{flip, text};
 
 /// Returns the blocks of a page that are in this language.
@@ -25,8 +26,7 @@ fn stand_in(dir: &Path, name: &str) {
 /// Runs a command with the stand-ins of `dir`, and returns the arguments that they got.
 fn calls_of(command: &mut Command, dir: &Path) -> Vec<String> {
     fs::write(dir.join("calls"), "").unwrap();
-    let output = command.env("PATH", format!("{}:/usr/bin:/bin", dir.display())).output().unwrap();
-    assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));
+    command.env("PATH", format!("{}:/usr/bin:/bin", dir.display())).run().ok();
     fs::read_to_string(dir.join("calls")).unwrap().lines().map(str::to_owned).collect()
 }
 

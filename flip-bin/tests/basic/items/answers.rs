@@ -5,23 +5,18 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
+use crate::support::run::{Outcome, Run};
 use crate::support::{flip, text};
 
 /// Returns the exit code, and all that is printed.
-fn hook_run(dir: &Path, args: &str) -> (i32, String) {
+fn hook_run(dir: &Path, args: &str) -> Outcome {
     hook_run_with(dir, args, &[])
 }
 
-fn hook_run_with(dir: &Path, args: &str, variables: &[(&str, &str)]) -> (i32, String) {
+fn hook_run_with(dir: &Path, args: &str, variables: &[(&str, &str)]) -> Outcome {
     let mut command = Command::new(flip());
-    command.env_clear().envs(variables.iter().copied()).current_dir(dir).args([
-        "hook",
-        "run",
-        "--config",
-        "cluster.json",
-    ]);
-    let output = command.args(args.split(' ')).output().unwrap();
-    (output.status.code().unwrap(), text(&output.stdout) + &text(&output.stderr))
+    command.env_clear().envs(variables.iter().copied()).current_dir(dir);
+    command.args(["hook", "run", "--config", "cluster.json"]).args(args.split(' ')).run()
 }
 
 #[test]
@@ -77,24 +72,22 @@ fn the_built_in_scripts_handle_each_kind_of_answer() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/answers");
     for (hook, file, code, part) in cases {
         let system = hook.split(' ').next().unwrap();
-        let (ended, told) = hook_run(&dir, &format!("{hook} --answers {system}/{file}.json"));
-        assert!(
-            ended == code && told.contains(part) && !told.contains("warning"),
-            "{hook}, {file}: {ended}\n{told}"
-        );
+        let told = hook_run(&dir, &format!("{hook} --answers {system}/{file}.json")).exits(code).text();
+        assert!(told.contains(part) && !told.contains("warning"), "{told}");
     }
-    let (ended, told) = hook_run(&dir, "route53 alive www.example.com --answers route53/has-it.json");
-    assert!(ended == 2 && told.contains("expected GET https://route53"), "{told}");
-    let (ended, told) = hook_run(&dir, "route53 down www.example.com --answers route53/takes.json");
-    assert!(ended == 2 && told.contains("the script did not send POST"), "{told}");
+    hook_run(&dir, "route53 alive www.example.com --answers route53/has-it.json")
+        .exits(2)
+        .says("expected GET https://route53");
+    hook_run(&dir, "route53 down www.example.com --answers route53/takes.json")
+        .exits(2)
+        .says("the script did not send POST");
 }
 
 #[test]
 fn a_temporary_error_of_hetzners_robot_leaves_no_lock_behind() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/answers");
     let args = "hetzner_failover alive 203.0.113.9 --answers hetzner_failover/unavailable.json";
-    let (ended, told) = hook_run(&dir, args);
-    assert_eq!(ended, 0, "{told}");
+    let told = hook_run(&dir, args).ok().text();
 
     // One wait for each error, and none for a lock.
     let waits: Vec<_> = told.lines().filter(|line| line.contains("calling it again")).collect();
@@ -119,9 +112,7 @@ fn aws_finds_its_keys_in_each_source_and_its_endpoint_in_another_partition() {
 
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/answers");
     for (file, variables) in sources {
-        let (ended, told) =
-            hook_run_with(&dir, &format!("aws alive 10.0.1.50 --answers aws/{file}.json"), variables);
-        assert_eq!(ended, 0, "{file}: {told}");
+        hook_run_with(&dir, &format!("aws alive 10.0.1.50 --answers aws/{file}.json"), variables).ok();
     }
 }
 
@@ -159,21 +150,18 @@ fn a_recording_has_no_secrets_and_plays_without_the_server() {
     for (name, text) in [("dns.lua", script), ("hook", "SECRET-6"), ("cluster.json", &config)] {
         std::fs::write(dir.path().join(name), text).unwrap();
     }
-    let (ended, told) = hook_run(dir.path(), "dns alive www --record run.json");
-    assert_eq!(ended, 0, "{told}");
+    hook_run(dir.path(), "dns alive www --record run.json").ok();
     server.join().unwrap();
     let recorded = std::fs::read_to_string(dir.path().join("run.json")).unwrap();
     assert!(!recorded.contains("SECRET"), "{recorded}");
     std::fs::write(dir.path().join("cluster.json"), config.replace("SECRET-5", "other")).unwrap();
-    let (ended, told) = hook_run(dir.path(), "dns alive www --answers run.json");
-    assert_eq!(ended, 0, "{told}");
+    hook_run(dir.path(), "dns alive www --answers run.json").ok();
 
-    let check = Command::new(flip())
+    Command::new(flip())
         .current_dir(dir.path())
         .args(["check", "--config", "cluster.json"])
-        .output()
-        .unwrap();
-    assert!(text(&check.stderr).contains("unknown key `pasword`"), "{}", text(&check.stderr));
+        .run()
+        .warns("unknown key `pasword`");
 }
 
 #[test]
@@ -186,6 +174,5 @@ fn the_first_script_of_the_manual_passes_its_test() {
         std::fs::write(dir.path().join(name), blocks.next().unwrap()).unwrap();
     }
     let args = blocks.next().unwrap().strip_prefix("flip hook run --config cluster.json ").unwrap();
-    let (ended, told) = hook_run(dir.path(), args);
-    assert!(ended == 0 && told.contains("the name is moving"), "{told}");
+    hook_run(dir.path(), args).ok().says("the name is moving");
 }

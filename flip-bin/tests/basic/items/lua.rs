@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use flip_core::event::ItemState;
@@ -13,11 +13,8 @@ use flip_lab::until::{until, until_ok};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 use serde_json::{Map, Value, json};
 
-use crate::support::{TIMEOUT, flip, text};
-
-fn run(args: &[&str]) -> Output {
-    Command::new(flip()).args(args).output().unwrap()
-}
+use crate::support::run::{Daemons, run};
+use crate::support::{TIMEOUT, flip, started, text};
 
 fn names(dir: &Path) -> BTreeSet<String> {
     let entries = std::fs::read_dir(dir).unwrap();
@@ -77,9 +74,9 @@ impl Example {
         for [system, hook, item] in hooks {
             let config = self.local.config();
             let out =
-                run(&["hook", "run", "--config", config.to_str().unwrap(), "--id", "a", system, hook, item]);
-            assert_eq!(out.status.code(), Some(0), "{}{}", text(&out.stdout), text(&out.stderr));
-            for line in text(&out.stdout).lines() {
+                run(&["hook", "run", "--config", config.to_str().unwrap(), "--id", "a", system, hook, item])
+                    .ok();
+            for line in out.stdout.lines() {
                 let line =
                     line.split_once(" ok in ").map_or(line.to_owned(), |(what, _)| format!("{what} ok in *"));
                 printed += &format!("{}\n", line.replace(self.dir.path().to_str().unwrap(), shared));
@@ -152,10 +149,7 @@ fn cluster(scripts: &[(&str, &str)], extra: Value) -> (tempfile::TempDir, Local)
     }
     let mut all = extra.as_object().unwrap().clone();
     all.insert("scripts_dir".into(), json!(dir.path().to_str().unwrap()));
-    let mut local = Local::prepare(flip(), 3, 1, &[], all).unwrap();
-    for n in 0..3 {
-        local.start(n).unwrap();
-    }
+    let mut local = started(3, 1, &[], all);
     (dir, local)
 }
 
@@ -192,9 +186,7 @@ fn what_a_hanging_down_hook_leaves_is_nobodys_before_it_is_confirmed() {
     };
     let watch = local.watch(1).unwrap();
     watch.until(TIMEOUT, |status| at(status, "a", ItemState::Active)).unwrap();
-    let drained = local.command_about(0, &["drain"]).output().unwrap();
-    assert_eq!(drained.status.code(), Some(1), "{}", text(&drained.stderr));
-    assert!(text(&drained.stderr).contains("a may still hold these items"), "{}", text(&drained.stderr));
+    local.flip(0, &["drain"]).exits(1).warns("a may still hold these items");
     watch.until(TIMEOUT, |status| at(status, "a", ItemState::Unclean)).unwrap();
     let sleeper = std::fs::read_to_string(dir.path().join("sleeper")).unwrap();
     wait("what the hook started is dead", || !Path::new("/proc").join(sleeper.trim()).exists());
@@ -202,8 +194,7 @@ fn what_a_hanging_down_hook_leaves_is_nobodys_before_it_is_confirmed() {
     std::thread::sleep(Duration::from_secs(5));
     assert!(!dir.path().join("b").exists(), "{}", local.log(1));
 
-    let confirmed = local.command_about(1, &["confirm-released", "x"]).output().unwrap();
-    assert_eq!(confirmed.status.code(), Some(0), "{}", text(&confirmed.stderr));
+    local.flip(1, &["confirm-released", "x"]).ok();
     watch.until(TIMEOUT, |status| at(status, "b", ItemState::Active)).unwrap();
     assert!(dir.path().join("b").exists());
 }
@@ -422,43 +413,30 @@ fn hooks_by_hand_have_an_exit_code() {
         return item ~= 'bad', 'it is bad' end }";
     std::fs::write(dir.path().join("scripts/s.lua"), script).unwrap();
     let hook = |args: &[&str]| {
-        let out = run(&[&["hook", "run", "--id", "a", "--config", file.to_str().unwrap()], args].concat());
-        (out.status.code(), text(&out.stdout) + &text(&out.stderr))
+        run(&[&["hook", "run", "--id", "a", "--config", file.to_str().unwrap()], args].concat())
     };
-    let (code, said) = hook(&["s", "alive", "table"]);
-    assert_eq!(code, Some(0), "{said}");
-    assert!(said.contains("fact  port = 7\ninfo  7 a\ns alive table: ok in "), "{said}");
-    let (code, said) = hook(&["s", "alive", "bad"]);
-    assert_eq!(code, Some(1), "{said}");
-    assert!(
-        said.contains("s alive bad: failed in ") && said.contains("scripts/s.lua: it is bad\n"),
-        "{said}"
-    );
-    let (code, said) = hook(&["s", "alive", "slow"]);
-    assert_eq!(code, Some(1), "{said}");
+    hook(&["s", "alive", "table"]).ok().says("fact  port = 7\ninfo  7 a\ns alive table: ok in ");
+    hook(&["s", "alive", "bad"]).exits(1).says("s alive bad: failed in ").says("scripts/s.lua: it is bad\n");
+    let said = hook(&["s", "alive", "slow"]).exits(1).text();
     // On a busy machine, the call may end before the script is asked for its line.
     let stopped =
         |place: &str| said.contains(&format!("scripts/s.lua{place}: took longer than 300ms and was stopped"));
     assert!(stopped(":4") || stopped(""), "{said}");
     for action in ["alive", "down"] {
-        let (code, said) = hook(&["native", action, "m"]);
-        assert_eq!(code, Some(0), "{said}");
-        assert!(said.contains(&format!("native {action} m: ok in ")), "{said}");
+        hook(&["native", action, "m"]).ok().says(&format!("native {action} m: ok in "));
     }
-    let (code, said) = hook(&["native", "check", "n"]);
-    assert_eq!(code, Some(1), "{said}");
-    assert!(said.contains("native check n: exec /bin/true: ok in "), "{said}");
-    assert!(said.contains("native check n: exec /bin/false: failed in "), "{said}");
-    assert!(said.contains("\n  /bin/false failed with exit code 1\n"), "{said}");
+    hook(&["native", "check", "n"])
+        .exits(1)
+        .says("native check n: exec /bin/true: ok in ")
+        .says("native check n: exec /bin/false: failed in ")
+        .says("\n  /bin/false failed with exit code 1\n");
     for (args, expected) in [
         (["s", "check", "good"], "has no function `check`"),
         (["s", "alive", "none"], "has no item none"),
         (["t", "alive", "good"], "unknown system t; available: s, native"),
         (["native", "check", "m"], "m of system native has no `checks` in the config"),
     ] {
-        let (code, said) = hook(&args);
-        assert_eq!(code, Some(2), "{said}");
-        assert!(said.contains(expected), "{said}");
+        hook(&args).exits(2).says(expected);
     }
 }
 
@@ -488,14 +466,11 @@ fn check_names_what_is_wrong_with_a_script() {
             config[key] = value.clone();
         }
         std::fs::write(&file, serde_json::to_string_pretty(&config).unwrap()).unwrap();
-        let out = run(&["check", "--id", "a", "--config", file.to_str().unwrap()]);
-        (out.status.code(), text(&out.stderr) + &text(&out.stdout))
+        run(&["check", "--id", "a", "--config", file.to_str().unwrap()])
     };
     let pair = |alive: &str, down: &str| json!({"alive": alive, "down": down, "data": ["x"]});
     for (system, expected) in [(pair("good", "good"), "1 script"), (pair("half", "body"), "2 scripts")] {
-        let (code, said) = check(system, json!({}));
-        assert_eq!(code, Some(0), "{said}");
-        assert!(said.contains(expected), "{said}");
+        check(system, json!({})).ok().says(expected);
     }
     for (system, expected) in [
         (pair("syntax", "good"), "scripts/syntax.lua:2: Expected identifier"),
@@ -507,18 +482,14 @@ fn check_names_what_is_wrong_with_a_script() {
         (pair("ip_up", "good"), "expected \"ip_down\""),
         (json!({"alive": "good", "data": ["x"]}), "add \"down\": \"good\""),
     ] {
-        let (code, said) = check(system.clone(), json!({}));
-        assert_eq!(code, Some(2), "{system}: {said}");
-        assert!(said.contains(expected) && said.contains("cluster.json:"), "{system}: {said}");
+        check(system.clone(), json!({})).exits(2).says(expected).says("cluster.json:");
     }
     // The daemon runs without them, and takes no item that needs them.
     for (system, expected) in [
         (pair("none", "good"), "create the script"),
         (pair("good", "none"), "expected a script, because `alive`"),
     ] {
-        let (code, said) = check(system.clone(), json!({}));
-        assert_eq!(code, Some(0), "{system}: {said}");
-        assert!(said.contains("warning: ") && said.contains(expected), "{system}: {said}");
+        check(system.clone(), json!({})).ok().says("warning: ").says(expected);
     }
     for (extra, code, expected) in [
         (json!({"plugins": ["body"]}), 0, "2 scripts"),
@@ -528,9 +499,7 @@ fn check_names_what_is_wrong_with_a_script() {
         (json!({"lua_memory": 1}), 2, "expected a number of MiB from 2 to 4096"),
         (json!({"scripts_dir": 5}), 2, "expected the path of a directory"),
     ] {
-        let (found, said) = check(pair("good", "good"), extra.clone());
-        assert_eq!(found, Some(code), "{extra}: {said}");
-        assert!(said.contains(expected), "{extra}: {said}");
+        check(pair("good", "good"), extra.clone()).exits(code).says(expected);
     }
 }
 

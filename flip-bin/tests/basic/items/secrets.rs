@@ -9,6 +9,7 @@ use flip_lab::local::{Local, free_port};
 use flip_lab::until::until;
 use serde_json::{Map, Value, json};
 
+use crate::support::run::Daemons;
 use crate::support::{TIMEOUT, flip, text};
 
 const MARK: &str = "7dK2";
@@ -77,10 +78,10 @@ fn no_log_event_or_error_has_a_secret_or_a_line_of_a_hook() {
     let path = local.config();
     let mut written = String::new();
     let mut run = |words: &[&str]| {
-        let out = local.command_about(0, words).output().unwrap();
-        assert!(!text(&out.stderr).contains("Usage:"), "{out:?}");
-        written += &(text(&out.stdout) + &text(&out.stderr));
-        out.status.success()
+        let out = local.flip(0, words);
+        assert!(!out.stderr.contains("Usage:"), "{out:?}");
+        written += &out.text();
+        out.is_ok()
     };
 
     let url = format!("http://shop:{SECRET}@127.0.0.1/");

@@ -7,6 +7,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
+use crate::support::run::Run;
 use crate::support::{flip, text};
 
 /// Begins both programs. The file `fault` has the number of the call that fails, and one such as
@@ -76,14 +77,8 @@ impl Host {
         self.write("calls", "");
         let mut command = Command::new(flip());
         command.args(words).arg("--config").arg(dir.join("cluster.json"));
-        let output = command
-            .env("OCF_ROOT", dir)
-            .env("PATH", format!("{}:/usr/bin:/bin", dir.display()))
-            .output()
-            .unwrap();
-        if !output.status.success() {
-            return Err(format!("{}{}", text(&output.stdout), text(&output.stderr)));
-        }
+        command.env("OCF_ROOT", dir).env("PATH", format!("{}:/usr/bin:/bin", dir.display()));
+        command.run().result()?;
         Ok(self.read("calls").lines().filter(|call| call.starts_with("st")).collect::<Vec<_>>().join(", "))
     }
 

@@ -9,7 +9,8 @@ use flip_core::status::{HealthLevel, Status};
 use flip_lab::local::Local;
 use serde_json::{Map, json};
 
-use crate::support::{TIMEOUT, flip, text};
+use crate::support::run::{Daemons, Outcome, Run};
+use crate::support::{TIMEOUT, flip, started, text};
 
 /// A server lacks its rights while a file has its name.
 const SCRIPT: &str = r#"
@@ -32,9 +33,7 @@ fn cluster(dir: &Path) -> Local {
     let system = json!({"alive": "job", "down": "job", "isolated": "keep", "data": [{"name": "x", "prefer": ["a", "b"]}]});
     let keys = [("scripts_dir", json!(dir)), ("cluster", json!({"system": {"items": system}}))];
 
-    let mut local =
-        Local::prepare(flip(), 3, 0, &[], Map::from_iter(keys.map(|(key, it)| (key.into(), it)))).unwrap();
-    (0..3).for_each(|n| local.start(n).unwrap());
+    let mut local = started(3, 0, &[], Map::from_iter(keys.map(|(key, it)| (key.into(), it))));
     local.until_all(3, TIMEOUT, |status| status.level() == HealthLevel::Ok && holder(status) == Some("a"));
     local
 }
@@ -71,18 +70,15 @@ fn a_standby_without_rights_is_reported_and_passed_over() {
 fn a_script_refuses_an_edit() {
     let dir = tempfile::tempdir().unwrap();
     let local = cluster(dir.path());
-    let add = |item: &str| local.command_about(1, &["item", "add", "items", item]).output().unwrap();
+    let add = |item: &str| local.flip(1, &["item", "add", "items", item]);
 
-    let refused = add(r#"{"name": "y", "size": 10}"#);
-    let why = text(&refused.stderr);
-    assert!(!refused.status.success() && why.contains("job.lua: y is too large"), "{why}");
+    add(r#"{"name": "y", "size": 10}"#).fails().warns("job.lua: y is too large");
 
-    let accepted = add(r#"{"name": "y", "size": 9}"#);
-    assert!(accepted.status.success(), "{}", text(&accepted.stderr));
+    add(r#"{"name": "y", "size": 9}"#).ok();
 }
 
 /// Runs a command from another directory, with this script and these keys of its system.
-fn run_with(script: &str, edition: u64, keys: &str, words: &[&str]) -> (i32, String) {
+fn run_with(script: &str, edition: u64, keys: &str, words: &[&str]) -> Outcome {
     let dir = tempfile::tempdir().unwrap();
     fs::create_dir(dir.path().join("scripts")).unwrap();
     fs::write(dir.path().join("scripts/job.lua"), script).unwrap();
@@ -96,14 +92,7 @@ fn run_with(script: &str, edition: u64, keys: &str, words: &[&str]) -> (i32, Str
     fs::write(dir.path().join("cluster.json"), config).unwrap();
 
     let mut command = Command::new(flip());
-    let output = command
-        .current_dir("/")
-        .args(words)
-        .arg("--config")
-        .arg(dir.path().join("cluster.json"))
-        .output()
-        .unwrap();
-    (output.status.code().unwrap(), text(&output.stdout) + &text(&output.stderr))
+    command.current_dir("/").args(words).arg("--config").arg(dir.path().join("cluster.json")).run()
 }
 
 const HOOKS: &str = r#""alive": "job", "down": "job""#;
@@ -123,8 +112,7 @@ fn flip_check_names_the_mistakes_that_only_a_script_reveals() {
             r#"without its suffix: write "job""#,
         ),
     ] {
-        let (ended, told) = run_with(script, 2028, &keys, &["check"]);
-        assert!(ended == code && told.contains(expected), "{keys}: {ended}\n{told}");
+        run_with(script, 2028, &keys, &["check"]).exits(code).says(expected);
     }
 }
 
@@ -141,8 +129,9 @@ fn a_question_that_returns_nothing_says_no_from_edition_2028_on() {
 fn a_relative_path_begins_at_the_config_and_a_table_prints_as_json() {
     let script =
         "return { down = print, alive = function() print({ flip.read('token'), flip.json.null }) end }";
-    let (ended, told) = run_with(script, 2028, HOOKS, &["hook", "run", "job", "alive", "x"]);
-    assert!(ended == 0 && told.contains(r#"["beside the config",null]"#), "{told}");
+    run_with(script, 2028, HOOKS, &["hook", "run", "job", "alive", "x"])
+        .ok()
+        .says(r#"["beside the config",null]"#);
 }
 
 #[test]
@@ -157,14 +146,14 @@ fn no_program_runs_with_recorded_answers() {
     };
 
     fs::write(&answers, "[]").unwrap();
-    let (ended, told) = run("--answers");
-    assert!(ended == 2 && told.contains("no answer is left for exec touch") && !mark.exists(), "{told}");
+    let told = run("--answers").exits(2).text();
+    assert!(told.contains("no answer is left for exec touch") && !mark.exists(), "{told}");
 
-    assert_eq!(run("--record").0, 0);
+    run("--record").ok();
     fs::remove_file(&mark).unwrap();
     assert!(run("--answers").0 == 0 && !mark.exists());
 
-    let (ended, told) =
-        run_with(&script, 2028, HOOKS, &["hook", "run", "job", "alive", "x", "--answers", "/dev/zero"]);
-    assert!(ended == 2 && told.contains("it exceeds 32 MiB"), "{told}");
+    run_with(&script, 2028, HOOKS, &["hook", "run", "job", "alive", "x", "--answers", "/dev/zero"])
+        .exits(2)
+        .says("it exceeds 32 MiB");
 }

@@ -1,8 +1,7 @@
 //! Announcements of real daemons: who gets them, who probes, and what an operator can ask for.
 
 use std::net::IpAddr;
-use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use flip_core::status::{AnnouncementStatus, Status};
@@ -14,6 +13,7 @@ use flip_tests::until::until_logged;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use crate::support::run::Daemons;
 use crate::support::{TIMEOUT, flip};
 
 const EACH: Duration = Duration::from_millis(5);
@@ -34,12 +34,6 @@ fn cluster(spec: ClusterSpec, settings: Value) -> Cluster {
 
 fn spec(hosts: usize, vips: usize) -> ClusterSpec {
     ClusterSpec::new(hosts, vips, "fast")
-}
-
-fn tell(cluster: &Cluster, n: usize, args: &[&str]) -> Output {
-    let state = cluster.socket(n).parent().and_then(Path::parent).unwrap().to_owned();
-    let mut flip = Command::new(flip());
-    flip.args(args).args(["--id", &format!("h{n}"), "--state-dir"]).arg(state).output().unwrap()
 }
 
 fn announced(status: &Status, item: usize) -> AnnouncementStatus {
@@ -146,8 +140,7 @@ fn another_member_confirms_who_answers() {
     for n in [0, 1] {
         cluster.wait_for(n, TIMEOUT, confirmed).unwrap();
     }
-    let table = String::from_utf8(tell(&cluster, 0, &["status"]).stdout).unwrap();
-    assert!(table.contains("announced, confirmed by h"), "{table}");
+    cluster.flip(0, &["status"]).prints("announced, confirmed by h");
     until_logged(&cluster, &[0], &["announcement confirmed"], TIMEOUT);
     // After a failover, a member that is up confirms the address as well.
     cluster.lab().cut(0).unwrap();
@@ -170,8 +163,7 @@ fn another_host_that_answers_is_seen_and_spoken_against() {
         // A host that is no member takes the address. The next probe finds it.
         lab.add_address(Who::Client, address).unwrap();
         let tap = lab.tap(Who::Host((holder + 1) % 3)).unwrap();
-        let done = tell(&cluster, holder, &["announce", &address.to_string()]);
-        assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+        cluster.flip(holder, &["announce", &address.to_string()]).ok();
         let status =
             cluster.wait_for(holder, TIMEOUT, |status| announced(status, item).other.is_some()).unwrap();
         let seen = announced(&status, item);
@@ -188,7 +180,7 @@ fn another_host_that_answers_is_seen_and_spoken_against() {
         tap.take_until(TIMEOUT, enough).unwrap();
         // The foreign host gives the address up, and the holder is confirmed again.
         lab.delete_address(Who::Client, address).unwrap();
-        tell(&cluster, holder, &["announce", &address.to_string()]);
+        cluster.flip(holder, &["announce", &address.to_string()]);
         let status = cluster
             .wait_for(holder, TIMEOUT, |status| announced(status, item).confirmed_by.is_some())
             .unwrap();
@@ -216,9 +208,8 @@ fn flip_announce_and_sigusr1_are_seen_on_the_wire() {
         tap.take_until(TIMEOUT, enough).unwrap()
     };
     let text = vip(0).to_string();
-    let done = tell(&cluster, 0, &["announce", &text]);
-    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
-    assert_eq!(String::from_utf8_lossy(&done.stdout).trim(), format!("h0 is announcing {text} again"));
+    let done = cluster.flip(0, &["announce", &text]).ok();
+    assert_eq!(done.stdout.trim(), format!("h0 is announcing {text} again"));
     let frames = spoken(vip(0));
     // Both forms of the announcement, byte by byte.
     let mac = frames.iter().find_map(|(_, frame)| frames::parse_claim(frame)).unwrap().1;
@@ -226,12 +217,8 @@ fn flip_announce_and_sigusr1_are_seen_on_the_wire() {
         assert!(frames.iter().any(|(_, frame)| frame[..42] == wanted), "{wanted:02x?}");
     }
     // A server that does not hold the address names its holder.
-    let refused = tell(&cluster, 2, &["announce", &text]);
-    assert_eq!(refused.status.code(), Some(1));
-    let why = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(why.contains("not active on h2: run this command on h0"), "{why}");
-    let unknown = tell(&cluster, 0, &["announce", "192.0.2.1"]);
-    assert!(String::from_utf8_lossy(&unknown.stderr).contains("no item 192.0.2.1"));
+    cluster.flip(2, &["announce", &text]).exits(1).warns("not active on h2: run this command on h0");
+    cluster.flip(0, &["announce", "192.0.2.1"]).warns("no item 192.0.2.1");
     // SIGUSR1 announces all addresses of this server, and no others.
     std::thread::sleep(Duration::from_millis(300));
     drop(tap.take());

@@ -5,8 +5,6 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, UdpSocket};
-use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use flip_core::event::ItemState;
@@ -17,6 +15,7 @@ use flip_tests::probe::{Holders, wait_held};
 use flip_tests::until::{until, until_logged};
 use serde_json::json;
 
+use crate::support::run::{Daemons, ip};
 use crate::support::{TIMEOUT, flip};
 
 /// The hosts that run a daemon.
@@ -42,9 +41,7 @@ fn start(cluster: &mut Cluster) {
 
 /// Returns the client's hardware address.
 fn client_mac(cluster: &Cluster) -> String {
-    let run = || Command::new("ip").args(["-o", "link", "show", "dev", "eth0"]).output().unwrap();
-    let output = cluster.lab().enter(Who::Client, run).unwrap();
-    let text = String::from_utf8(output.stdout).unwrap();
+    let text = ip(cluster.lab(), Who::Client, "-o link show dev eth0");
     text.split("link/ether ").nth(1).unwrap().split(' ').next().unwrap().to_owned()
 }
 
@@ -108,12 +105,7 @@ fn a_home_that_starts_late_does_not_make_the_others_take_a_foreign_address() {
 #[ignore = "system"]
 fn a_proxy_that_answers_for_every_address_keeps_none_away() {
     let mut cluster = Cluster::prepare(ClusterSpec::new(3, 1, "fast"), flip()).unwrap();
-    let ip = |who, arguments: String| {
-        let run = || Command::new("ip").args(arguments.split(' ')).output().unwrap();
-        let output = cluster.lab().enter(who, run).unwrap();
-        assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8(output.stdout).unwrap()
-    };
+    let ip = |who, arguments: String| ip(cluster.lab(), who, &arguments);
     let mac = |host| {
         let text = ip(Who::Host(host), "-o link show dev eth0".to_owned());
         text.split("link/ether ").nth(1).unwrap().split(' ').next().unwrap().to_owned()
@@ -227,11 +219,7 @@ fn a_hardware_address_that_is_in_use_is_not_taken() {
     let mut cluster = Cluster::prepare(spec, flip()).unwrap();
     cluster.set_config(&config).unwrap();
     let (own, same, client) = (client_mac(&cluster), "00:00:5e:00:01:33", host_ip(Who::Client));
-    let ip = |cluster: &Cluster, who, arguments: String| {
-        let run = || Command::new("ip").args(arguments.split(' ')).output().unwrap();
-        let output = cluster.lab().enter(who, run).unwrap();
-        assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
-    };
+    let ip = |cluster: &Cluster, who, arguments: String| ip(cluster.lab(), who, &arguments);
     let know = |cluster: &Cluster, mac: &str| {
         ip(cluster, Who::Client, format!("link set eth0 address {mac}"));
         for host in HOSTS {
@@ -252,10 +240,7 @@ fn a_hardware_address_that_is_in_use_is_not_taken() {
     // The same happens while the item is here: it stays, and all servers say what is wrong.
     know(&cluster, same);
     let holder = cluster.holder(vip(0)).unwrap();
-    let state = cluster.socket(holder).parent().and_then(Path::parent).unwrap().to_owned();
-    let mut announce = Command::new(flip());
-    announce.args(["announce", "--id", &format!("h{holder}"), "--state-dir"]).arg(state);
-    assert!(announce.output().unwrap().status.success());
+    cluster.flip(holder, &["announce"]).ok();
     for host in HOSTS {
         cluster.wait_for(host, TIMEOUT, |s| s.problems().any(|trouble| trouble.contains(&said))).unwrap();
     }
@@ -270,19 +255,20 @@ fn a_duplicate_is_no_holder_and_is_put_there_anew() {
     let mut cluster = prepared("defend");
     let address = vip6(0);
     cluster.lab().add_address(Who::Client, address).unwrap();
-    let ip = |arguments: String| {
-        let run = || Command::new("ip").args(arguments.split(' ')).output().unwrap();
-        let output = cluster.lab().enter(Who::Host(0), run).unwrap();
-        assert!(output.status.success(), "ip {arguments}");
-        String::from_utf8(output.stdout).unwrap()
-    };
     for (name, value) in [("accept_dad", "1"), ("dad_transmits", "1")] {
         let path = format!("/proc/sys/net/ipv6/conf/eth0/{name}");
         cluster.lab().enter(Who::Host(0), || std::fs::write(path, value)).unwrap().unwrap();
     }
-    ip(format!("-6 addr add {address}/128 dev eth0"));
-    let failed = || ip(format!("-6 addr show dev eth0 to {address}")).contains("dadfailed");
-    until("a duplicate that the kernel finds", TIMEOUT, || ip("-6 addr".to_owned()), failed);
+    ip(cluster.lab(), Who::Host(0), &format!("-6 addr add {address}/128 dev eth0"));
+    let failed = || {
+        ip(cluster.lab(), Who::Host(0), &format!("-6 addr show dev eth0 to {address}")).contains("dadfailed")
+    };
+    until(
+        "a duplicate that the kernel finds",
+        TIMEOUT,
+        || ip(cluster.lab(), Who::Host(0), "-6 addr"),
+        failed,
+    );
     // The home of the item is the first server.
     let mut config: serde_json::Value =
         serde_json::from_str(&std::fs::read_to_string(cluster.config_path()).unwrap()).unwrap();
@@ -297,9 +283,7 @@ fn a_duplicate_is_no_holder_and_is_put_there_anew() {
         status.items[0].holders.iter().any(held)
     };
     cluster.wait_for(0, TIMEOUT, holds).unwrap();
-    let show = || Command::new("ip").args(["-6", "addr", "show", "dev", "eth0"]).output().unwrap();
-    let shown = cluster.lab().enter(Who::Host(0), show).unwrap();
-    let shown = String::from_utf8(shown.stdout).unwrap();
+    let shown = ip(cluster.lab(), Who::Host(0), "-6 addr show dev eth0");
     assert!(shown.contains(&address.to_string()) && !shown.contains("dadfailed"), "{shown}");
 }
 

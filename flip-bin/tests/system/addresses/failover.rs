@@ -18,6 +18,7 @@ use flip_tests::probe::{Holders, Probe, wait_held};
 use flip_tests::until::{until, until_logged};
 use serde_json::json;
 
+use crate::support::run::{Daemons, Run, ip, run};
 use crate::support::{TIMEOUT, flip, http};
 
 /// Longer than any rule of profile `fast` waits, for tests in which nothing must happen.
@@ -194,9 +195,7 @@ fn a_killed_daemon_soon_leaves_no_virtual_hardware_address() {
     wait_held(cluster.lab(), vip(0), TIMEOUT, |hosts| *hosts == BTreeSet::from([0])).unwrap();
     // The hook gives the address 60 s, like any other, and only the first refresh shortens that.
     let lifetime = || {
-        let mut ip = cluster.lab().command(Who::Host(0), "ip").unwrap();
-        let shown = ip.args(["address", "show", "to", &vip(0).to_string()]).output().unwrap().stdout;
-        let shown = String::from_utf8_lossy(&shown).into_owned();
+        let shown = ip(cluster.lab(), Who::Host(0), &format!("address show to {}", vip(0)));
         shown.split_once("valid_lft ").and_then(|(_, rest)| rest.split_once("sec")?.0.parse::<u32>().ok())
     };
     let is_short = || lifetime().is_some_and(|seconds| seconds < 10);
@@ -280,11 +279,7 @@ fn a_paused_server_announces_what_another_server_had_meanwhile() {
 #[ignore = "system"]
 fn an_address_that_comes_with_a_restart_was_not_missed_before() {
     let mut cluster = cluster(3, 1);
-    let report = |cluster: &Cluster| -> OutageReport {
-        let mut command = cluster.lab().command(Who::Host(0), flip().to_str().unwrap()).unwrap();
-        let output = command.args(["outages", "--json", "--socket"]).arg(cluster.socket(0)).output().unwrap();
-        serde_json::from_slice(&output.stdout).unwrap()
-    };
+    let report = |cluster: &Cluster| cluster.flip(0, &["outages", "--json"]).json::<OutageReport>();
     let is_long = || {
         let report = report(&cluster);
         report.to_ms >= report.from_ms + 3000
@@ -482,7 +477,7 @@ fn the_original_config_deals_as_it_always_did() {
         while Instant::now() < end {
             let mut status = std::process::Command::new(flip());
             status.args(["status", "--json", "--id", "flip2", "--state-dir"]).arg(dir.path());
-            told = String::from_utf8(status.output().unwrap().stdout).unwrap();
+            told = status.run().stdout;
             let Ok(status) = serde_json::from_str::<Status>(&told) else { continue };
             // A server that is about to take the address probes first whether another host has it.
             let has = |i: &ItemStatus| i.holders.iter().all(|h| h.state == ItemState::Active);
@@ -511,12 +506,11 @@ fn the_original_config_deals_as_it_always_did() {
 fn the_demo_tells_its_story() {
     // A server may be suspect for a moment before the verdict, or not. Several runs show both.
     for profile in ["fast", "turbo", "turbo"] {
-        let out = std::process::Command::new(flip()).args(["demo", "--profile", profile]).output().unwrap();
-        let (told, errors) = (String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr));
-        assert!(out.status.success(), "{told}\n{errors}");
-        for line in ["power lost  no answer for", "(answered by h", "Everything is cleaned up"] {
-            assert!(told.contains(line), "{told}\n{errors}");
-        }
+        run(&["demo", "--profile", profile])
+            .ok()
+            .prints("power lost  no answer for")
+            .prints("(answered by h")
+            .prints("Everything is cleaned up");
     }
 }
 
@@ -529,26 +523,20 @@ fn a_native_hook_by_hand_binds_for_real() {
         let mut command = lab.command(Who::Host(0), flip().to_str().unwrap()).unwrap();
         command.args(["hook", "run", "--id", "h0", "--config"]).arg(cluster.config_path());
         command.args(["ip", action, &vip(n).to_string()]);
-        let out = command.output().unwrap();
-        (out.status.code(), String::from_utf8([out.stdout, out.stderr].concat()).unwrap())
+        command.run()
     };
     let held = |n: usize| cluster.real_holders(vip(n)).unwrap();
     for n in [0, 1] {
-        let (code, said) = hook("alive", n);
-        assert_eq!(code, Some(0), "{said}");
-        assert!(said.contains(&format!("ip alive {}: ok in ", vip(n))), "{said}");
+        hook("alive", n).ok().says(&format!("ip alive {}: ok in ", vip(n)));
         assert_eq!(held(n), BTreeSet::from([0]), "it stays when the command is through");
     }
-    let (code, said) = hook("down", 0);
-    assert_eq!(code, Some(0), "{said}");
+    hook("down", 0).ok();
     assert_eq!((held(0), held(1)), (BTreeSet::new(), BTreeSet::from([0])), "the other one is left alone");
-    assert_eq!(hook("down", 0).0, Some(0), "safe to repeat");
+    assert_eq!(hook("down", 0).code, Some(0), "safe to repeat");
     // An error is printed, and is a failure of the hook.
     let config = cluster.spec().config();
     let mut wrong = config.clone();
     wrong["cluster"]["system"]["ip"]["config"]["interface"] = "nowhere0".into();
     cluster.set_config(&wrong).unwrap();
-    let (code, said) = hook("alive", 0);
-    assert_eq!(code, Some(1), "{said}");
-    assert!(said.contains("ip alive") && said.contains("nowhere0"), "{said}");
+    hook("alive", 0).exits(1).says("ip alive").says("nowhere0");
 }

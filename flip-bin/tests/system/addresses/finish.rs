@@ -4,7 +4,6 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
-use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 use flip_core::event::ItemState;
@@ -13,6 +12,7 @@ use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Who, host_ip, host_ip6, vip, vip6};
 use flip_tests::until::{until, until_logged};
 
+use crate::support::run::{Daemons, Outcome, Run};
 use crate::support::{self, TIMEOUT};
 
 const PORT: u16 = 4000;
@@ -81,13 +81,6 @@ impl Client {
     }
 }
 
-/// Runs a command of flip on a host.
-fn flip(cluster: &Cluster, host: usize, args: &[&str]) -> Output {
-    let state = cluster.socket(host).parent().and_then(Path::parent).unwrap().to_owned();
-    let mut flip = Command::new(support::flip());
-    flip.args(args).args(["--id", &format!("h{host}"), "--state-dir"]).arg(state).output().unwrap()
-}
-
 /// Waits until one host has the item, and no other one.
 fn until_held(cluster: &Cluster, host: usize) {
     let holders = || {
@@ -107,7 +100,7 @@ fn until_held(cluster: &Cluster, host: usize) {
 fn left(cluster: &Cluster, host: usize) -> String {
     let of = |program: &str, args: &[&str]| {
         let mut command = cluster.lab().command(Who::Host(host), program).unwrap();
-        String::from_utf8(command.args(args).output().unwrap().stdout).unwrap()
+        command.args(args).run().stdout
     };
     let lo = of("ip", &["-o", "address", "show", "dev", "lo"]);
     let lo: Vec<_> =
@@ -136,7 +129,7 @@ fn connections_go_on_across_drains_and_nothing_is_left_of_them() {
     for (from, to) in [(0, 1), (1, 0), (0, 1)] {
         // After an undrain, the item goes home.
         let command = if from == 0 { "drain" } else { "undrain" };
-        assert!(flip(&cluster, 0, &[command]).status.success());
+        cluster.flip(0, &[command]).ok();
         until_held(&cluster, to);
         for address in &addresses {
             let mut new = connect(address);
@@ -162,33 +155,26 @@ fn a_drain_that_waits_ends_with_the_last_connection_or_resets_the_rest() {
     let cluster = cluster(2, &addresses, LONG);
     let (mut clients, host) = connect(&cluster, &addresses);
     assert_eq!(host, 0);
-    let told = |out: &Output| String::from_utf8_lossy(&out.stderr).into_owned();
 
     // Without --wait it only says what is left, and all servers know it.
-    let out = flip(&cluster, 0, &["drain"]);
-    assert!(
-        out.status.success() && told(&out).contains("2 open connections are still served by h0"),
-        "{out:?}"
-    );
+    cluster.flip(0, &["drain"]).ok().warns("2 open connections are still served by h0");
     for host in 0..2 {
-        let known = || String::from_utf8(flip(&cluster, host, &["status"]).stdout).unwrap();
+        let known = || cluster.flip(host, &["status"]).stdout;
         until("the status names them", TIMEOUT, known, || known().contains("2 older connections at h0"));
     }
-    let metrics = String::from_utf8(flip(&cluster, 0, &["metrics"]).stdout).unwrap();
-    assert!(metrics.contains("flip_older_connections 2"), "{metrics}");
+    cluster.flip(0, &["metrics"]).prints("flip_older_connections 2");
 
     // One ends by itself, the time of the other is up.
     std::thread::scope(|scope| {
-        let waits = scope.spawn(|| flip(&cluster, 0, &["drain", "--wait", "5s"]));
+        let waits = scope.spawn(|| cluster.flip(0, &["drain", "--wait", "5s"]));
         drop(clients.pop());
         assert_eq!(clients[0].ask(), Ok(0));
-        let out = waits.join().unwrap();
-        assert!(out.status.success() && told(&out).contains("1 open connection is still served"), "{out:?}");
+        waits.join().unwrap().ok().warns("1 open connection is still served");
     });
     assert_eq!(clients[0].ask(), Err(ErrorKind::ConnectionReset));
     let began = Instant::now();
-    let out = flip(&cluster, 0, &["drain", "--wait", "10m"]);
-    assert!(out.status.success() && told(&out).is_empty() && began.elapsed() < TIMEOUT / 2, "{out:?}");
+    let out = cluster.flip(0, &["drain", "--wait", "10m"]);
+    assert!(out.is_ok() && out.stderr.is_empty() && began.elapsed() < TIMEOUT / 2, "{out:?}");
     until_nothing_is_left(&cluster, 2);
 }
 
@@ -207,7 +193,7 @@ fn connections_get_a_reset_when_their_time_is_up() {
     let addresses = [vip(0), vip6(0)];
     let cluster = cluster(2, &addresses, 5000);
     let (mut clients, host) = connect(&cluster, &addresses);
-    assert!(flip(&cluster, host, &["drain"]).status.success());
+    cluster.flip(host, &["drain"]).ok();
     clients.iter_mut().for_each(|client| assert_eq!(client.ask(), Ok(host)));
     // They wait for an answer that nobody sends.
     clients.iter_mut().for_each(|client| assert_eq!(client.wait(), ErrorKind::ConnectionReset));
@@ -220,7 +206,7 @@ fn two_former_holders_serve_connections_at_once_and_a_third_one_ends_them() {
     let addresses = [vip(0), vip6(0)];
     let cluster = cluster(4, &addresses, LONG);
     let tell = |command: &str, host: usize| {
-        assert!(flip(&cluster, 4, &[command, &format!("h{host}")]).status.success(), "{command} {host}");
+        cluster.flip(4, &[command, &format!("h{host}")]).ok();
     };
     let go_on = |clients: &mut [Client], host: usize| {
         clients.iter_mut().for_each(|client| assert_eq!(client.ask(), Ok(host), "connected to h{host}"));
@@ -237,7 +223,7 @@ fn two_former_holders_serve_connections_at_once_and_a_third_one_ends_them() {
 
     // The one in between has no connections any more.
     drop(second);
-    let reported = || String::from_utf8(flip(&cluster, three, &["status"]).stdout).unwrap();
+    let reported = || cluster.flip(three, &["status"]).stdout;
     let is_named = |host: usize| reported().contains(&format!("2 older connections at h{host}"));
     until("the one in between is done", TIMEOUT, reported, || is_named(one) && !is_named(two));
     go_on(&mut first, one);
@@ -259,7 +245,7 @@ fn connections_get_a_reset_soon_after_the_death_of_their_server() {
     let addresses = [vip(0), vip6(0)];
     let cluster = cluster(2, &addresses, LONG);
     let (mut clients, _) = connect(&cluster, &addresses);
-    assert!(flip(&cluster, 0, &["drain"]).status.success());
+    cluster.flip(0, &["drain"]).ok();
     clients.iter_mut().for_each(|client| assert_eq!(client.ask(), Ok(0)));
     cluster.lab().cut(0).unwrap();
     let cut = Instant::now();
@@ -275,11 +261,11 @@ fn what_others_delete_is_put_back_and_a_release_leaves_nothing() {
     let addresses = [vip(0), vip6(0)];
     let mut cluster = cluster(2, &addresses, LONG);
     let (mut older, _) = connect(&cluster, &addresses);
-    assert!(flip(&cluster, 0, &["drain"]).status.success());
+    cluster.flip(0, &["drain"]).ok();
     let (mut newer, _) = connect(&cluster, &addresses);
     let run = |host: usize, program: &str, args: &[&str]| {
         let mut command = cluster.lab().command(Who::Host(host), program).unwrap();
-        assert!(command.args(args).output().unwrap().status.success(), "{program} {args:?}");
+        command.args(args).run().ok();
     };
     // A host may save its firewall now, and load it again.
     run(1, "sh", &["-c", "set -e; nft list ruleset > /tmp/$$; nft -c -f /tmp/$$; rm /tmp/$$"]);
@@ -296,10 +282,9 @@ fn what_others_delete_is_put_back_and_a_release_leaves_nothing() {
     // A daemon that stops in order leaves the connections alone, also with the command of its unit.
     cluster.term(0).unwrap();
     cluster.wait_exit(0, TIMEOUT).unwrap();
-    assert!(release(&cluster, 0, &["--unless-restarted"]).status.success());
+    release(&cluster, 0, &["--unless-restarted"]).ok();
     older.iter_mut().for_each(|client| assert_eq!(client.ask(), Ok(0)));
-    let out = release(&cluster, 0, &[]);
-    assert!(String::from_utf8_lossy(&out.stdout).contains("removed the draining address"), "{out:?}");
+    release(&cluster, 0, &[]).prints("removed the draining address");
     assert_eq!(left(&cluster, 0), "");
 }
 
@@ -327,10 +312,10 @@ fn a_stop_in_order_breaks_no_connection() {
 }
 
 /// Runs `flip release` on a host.
-fn release(cluster: &Cluster, host: usize, args: &[&str]) -> Output {
+fn release(cluster: &Cluster, host: usize, args: &[&str]) -> Outcome {
     let state = cluster.socket(host).parent().and_then(Path::parent).unwrap().to_owned();
     let mut command = cluster.lab().command(Who::Host(host), support::flip()).unwrap();
-    command.arg("release").args(args).arg("--state-dir").arg(state).output().unwrap()
+    command.arg("release").args(args).arg("--state-dir").arg(state).run()
 }
 
 #[test]
@@ -339,7 +324,7 @@ fn a_crash_of_either_daemon_breaks_no_connection() {
     let addresses = [vip(0), vip6(0)];
     let mut cluster = cluster(2, &addresses, LONG);
     let (mut older, _) = connect(&cluster, &addresses);
-    assert!(flip(&cluster, 0, &["drain"]).status.success());
+    cluster.flip(0, &["drain"]).ok();
     let (mut newer, _) = connect(&cluster, &addresses);
     for host in [0, 1] {
         cluster.kill(host).unwrap();
@@ -349,7 +334,7 @@ fn a_crash_of_either_daemon_breaks_no_connection() {
         cluster.wait_settled(TIMEOUT).unwrap();
         until_held(&cluster, 1);
         // Longer than a former holder may be silent.
-        let reported = || String::from_utf8(flip(&cluster, 1, &["status"]).stdout).unwrap();
+        let reported = || cluster.flip(1, &["status"]).stdout;
         until("it is told again", TIMEOUT, reported, || reported().contains("2 older connections at h0"));
         older.iter_mut().for_each(|client| assert_eq!(client.ask(), Ok(0), "h{host} is back"));
         newer.iter_mut().for_each(|client| assert_eq!(client.ask(), Ok(1), "h{host} is back"));
@@ -372,10 +357,10 @@ fn connections_end_with_the_move_where_the_network_drops_senders_that_it_does_no
          add rule bridge guard in iifname p1 {own}\nadd rule bridge guard in iifname p1 {own6}\n"
     );
     let mut command = cluster.lab().command(Who::Bridge, "nft").unwrap();
-    assert!(command.arg(&guard).output().unwrap().status.success(), "{guard}");
+    command.arg(&guard).run().ok();
 
     let (mut older, _) = connect(&cluster, &addresses);
-    assert!(flip(&cluster, 0, &["drain"]).status.success());
+    cluster.flip(0, &["drain"]).ok();
     let log = cluster.log(1);
     assert!(log.contains("open connections will be dropped"), "{log}");
     older.iter_mut().for_each(|client| assert_eq!(client.ask(), Err(ErrorKind::ConnectionReset)));
@@ -406,15 +391,15 @@ fn connections_to_containers_go_on() {
             vip6(0),
         );
         let mut command = cluster.lab().command(Who::Host(host), "nft").unwrap();
-        assert!(command.arg(&rules).output().unwrap().status.success(), "{rules}");
+        command.arg(&rules).run().ok();
     }
     let (mut older, _) = connect(&cluster, &addresses);
-    assert!(flip(&cluster, 0, &["drain"]).status.success());
+    cluster.flip(0, &["drain"]).ok();
     let (mut newer, host) = connect(&cluster, &addresses);
     assert_eq!(host, 1);
     older.iter_mut().for_each(|client| assert_eq!(client.ask(), Ok(0)));
     // They are ordinary ones again when the address is back.
-    assert!(flip(&cluster, 0, &["undrain"]).status.success());
+    cluster.flip(0, &["undrain"]).ok();
     until_held(&cluster, 0);
     older.iter_mut().for_each(|client| assert_eq!(client.ask(), Ok(0)));
     newer.iter_mut().for_each(|client| assert_eq!(client.ask(), Ok(1)));
@@ -428,12 +413,10 @@ fn a_host_that_finishes_connections_is_no_second_holder_in_the_outages() {
     let cluster = cluster(2, &[vip(0)], LONG);
     let mut client = Client::connect(&cluster, Who::Client, vip(0));
     assert_eq!(client.ask(), Ok(0));
-    assert!(flip(&cluster, 0, &["drain"]).status.success());
+    cluster.flip(0, &["drain"]).ok();
     until_held(&cluster, 1);
 
-    let report = || -> OutageReport {
-        serde_json::from_slice(&flip(&cluster, 1, &["outages", "--json"]).stdout).unwrap()
-    };
+    let report = || cluster.flip(1, &["outages", "--json"]).json::<OutageReport>();
     // The report leaves shorter overlaps out.
     let end = report().to_ms + 1500;
     until("the record is long enough", TIMEOUT, || cluster.log(1), || report().to_ms > end);

@@ -15,19 +15,11 @@ use flip_tests::probe::{Holders, Probe, wait_held};
 use flip_tests::until::{until, until_logged};
 use serde_json::{Value, json};
 
+use crate::support::run::{Run, ip};
 use crate::support::{TIMEOUT, flip};
 
 /// How long a link has to work before it counts again, in these tests.
 const MATURE: Duration = Duration::from_millis(1500);
-
-/// Runs iproute2 in a place, and returns its output.
-fn ip(lab: &Lab, who: Who, arguments: &str) -> String {
-    let run = || Command::new("ip").args(arguments.split(' ')).output().expect("iproute2 is installed");
-    let output = lab.enter(who, run).unwrap();
-    let error = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.success(), "ip {arguments}: {error}");
-    String::from_utf8(output.stdout).unwrap()
-}
 
 /// Adds a second card `d0` for the addresses, with a cable to `d1`.
 fn card(lab: &Lab, host: usize) {
@@ -270,7 +262,7 @@ fn what_is_deleted_during_its_repair_is_back_at_once() {
     let h0 = Who::Host(0);
     let has_route = || ip(cluster.lab(), h0, "route show table all").contains("192.0.2.0/24");
     let file = cluster.config_path().with_file_name("deletes");
-    let delete = || Command::new("ip").args(["-force", "-batch"]).arg(&file).output().unwrap();
+    let delete = || Command::new("ip").args(["-force", "-batch"]).arg(&file).run();
     for round in 0..80 {
         until("the item with its route", TIMEOUT, || cluster.log(0), has_route);
         // For a different time in each round, so that some of them end within the repair.

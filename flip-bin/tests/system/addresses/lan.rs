@@ -1,21 +1,18 @@
 //! Real daemons whose clients are on another network than the servers' own. That network fails,
 //! while the servers reach each other and all carriers stay.
 
-use std::process::Command;
-
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Lab, Who};
 use flip_tests::until::{until, until_logged};
 use serde_json::json;
 
+use crate::support::run::{Run, ip};
 use crate::support::{TIMEOUT, flip};
 
 const ITEM: &str = "198.51.100.9";
 
 fn run(lab: &Lab, who: Who, line: &str) {
-    let run = || Command::new("sh").args(["-ec", line]).output().unwrap();
-    let output = lab.enter(who, run).unwrap();
-    assert!(output.status.success(), "{who:?}: {line}: {}", String::from_utf8_lossy(&output.stderr));
+    lab.command(who, "sh").unwrap().args(["-ec", line]).run().ok();
 }
 
 /// Starts a cluster with an address in a network on which each server and the client has one.
@@ -132,10 +129,7 @@ fn an_address_leaves_a_port_that_drops_it() {
 fn an_address_goes_home_when_the_port_of_the_switch_works() {
     let cluster = start();
     // A host that was asked by the item has its address in the table of neighbours.
-    let knows = |who| {
-        let list = || Command::new("ip").args(["neigh", "show", "to", ITEM]).output().unwrap();
-        !cluster.lab().enter(who, list).unwrap().stdout.is_empty()
-    };
+    let knows = |who| !ip(cluster.lab(), who, &format!("neigh show to {ITEM}")).is_empty();
     let asked = || [Who::Host(1), Who::Host(2), Who::Client].into_iter().any(knows);
     until("the first question to a neighbour", TIMEOUT, || cluster.log(0), asked);
     run(cluster.lab(), Who::Bridge, "ip link set p0 down");

@@ -1,7 +1,5 @@
 //! Networks and hosts that are broken or set up wrongly, and stay so.
 
-use std::process::Command;
-
 use flip_core::status::Status;
 use flip_systems::internal::arp::frames;
 use flip_tests::cluster::{Cluster, ClusterSpec};
@@ -11,6 +9,7 @@ use flip_tests::until::until_logged;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use crate::support::run::Daemons;
 use crate::support::{TIMEOUT, flip};
 
 /// Prepares three hosts with one address, whose home is the first. `change` adjusts the config.
@@ -34,12 +33,6 @@ fn started(change: impl FnOnce(&mut Value)) -> Cluster {
 
 fn is_confirmed(status: &Status) -> bool {
     status.items[0].announced.as_ref().is_some_and(|announced| announced.confirmed_by.is_some())
-}
-
-/// Runs a command of flip on a server, and returns whether it succeeds.
-fn succeeds(cluster: &Cluster, n: usize, args: &[&str]) -> bool {
-    let mut command = Command::new(flip());
-    command.args(args).arg("--socket").arg(cluster.socket(n)).output().unwrap().status.success()
 }
 
 #[test]
@@ -71,7 +64,7 @@ fn a_standby_that_is_an_arp_proxy_is_named() {
             let set = || std::fs::write(format!("/proc/sys/net/ipv4/conf/eth0/{key}"), value);
             cluster.lab().enter(Who::Host(1), set).unwrap().unwrap();
         }
-        assert!(succeeds(&cluster, 0, &["announce"]));
+        cluster.flip(0, &["announce"]).ok();
     };
     set_proxy("1");
     let is_named = |status: &Status| status.problems().any(|problem| problem.contains("its proxy ARP"));
@@ -100,9 +93,9 @@ fn flip_members_judges_only_this_daemon() {
     let mut cluster = prepared(|_| {});
     cluster.restart(0).unwrap();
     cluster.wait_for(0, TIMEOUT, |status| !status.has_quorum).unwrap();
-    assert!(succeeds(&cluster, 0, &["members"]) && !succeeds(&cluster, 0, &["status"]));
+    assert!(cluster.flip(0, &["members"]).is_ok() && !cluster.flip(0, &["status"]).is_ok());
     cluster.kill(0).unwrap();
-    assert!(!succeeds(&cluster, 0, &["members"]));
+    assert!(!cluster.flip(0, &["members"]).is_ok());
 }
 
 #[test]

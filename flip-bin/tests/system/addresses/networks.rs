@@ -2,7 +2,6 @@
 //! daemons in a lab.
 
 use std::collections::BTreeSet;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use flip_tests::cluster::{Cluster, ClusterSpec, name};
@@ -11,6 +10,7 @@ use flip_tests::probe::Probe;
 use flip_tests::until::until;
 use serde_json::json;
 
+use crate::support::run::{Daemons, Run};
 use crate::support::{TIMEOUT, flip};
 
 const HOSTS: usize = 3;
@@ -21,14 +21,11 @@ fn second(host: usize) -> String {
 }
 
 fn run(cluster: &Cluster, who: Who, program: &str, args: &[&str]) {
-    let output = cluster.lab().command(who, program).unwrap().args(args).output().unwrap();
-    assert!(output.status.success(), "{program} {args:?}: {}", String::from_utf8_lossy(&output.stderr));
+    cluster.lab().command(who, program).unwrap().args(args).run().ok();
 }
 
 fn status(cluster: &Cluster) -> String {
-    let mut flip = Command::new(flip());
-    let output = flip.arg("status").arg("--socket").arg(cluster.socket(0)).output().unwrap();
-    String::from_utf8(output.stdout).unwrap()
+    cluster.flip(0, &["status"]).stdout
 }
 
 /// Starts servers whose first address is that of the lab.

@@ -12,6 +12,7 @@ use flip_tests::probe::{Holders, wait_held};
 use flip_tests::until::{until, until_logged};
 use serde_json::{Value, json};
 
+use crate::support::run::Run;
 use crate::support::{self, TIMEOUT};
 
 /// Prepares servers with one address, and two arbiters, with this key for the whole cluster.
@@ -109,8 +110,7 @@ fn each_address_stays_while_no_daemon_runs() {
         release.args(["release", "--unless-restarted", "--id", &format!("h{n}")]);
         release.arg("--config").arg(cluster.config_path());
         release.arg("--state-dir").arg(cluster.socket(n).parent().unwrap().parent().unwrap());
-        let said = String::from_utf8(release.output().unwrap().stdout).unwrap();
-        assert!(said.contains("keeping the addresses"), "{said}");
+        release.run().prints("keeping the addresses");
     }
     // The first two have a quorum, and the third one's address is on its host.
     (0..2).for_each(|n| cluster.restart(n).unwrap());

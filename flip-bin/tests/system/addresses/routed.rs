@@ -17,6 +17,7 @@ use flip_tests::sites::{SITES, Sites};
 use flip_tests::until::until_ok;
 use serde_json::json;
 
+use crate::support::run::{Outcome, Run, ip};
 use crate::support::{TIMEOUT, flip};
 
 const IDS: [&str; 3] = ["web1", "web2", "web3"];
@@ -36,15 +37,6 @@ const EVERYWHERE: &str = "192.0.2.20";
 
 fn example(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/routed").join(file)
-}
-
-/// Runs `ip` at a place, and returns its output.
-fn ip(lab: &Lab, who: Who, arguments: &str) -> String {
-    let run = || Command::new("ip").args(arguments.split(' ')).output().unwrap();
-    let output = lab.enter(who, run).unwrap();
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "ip {arguments}: {error}");
-    String::from_utf8(output.stdout).unwrap()
 }
 
 /// The servers of the example, each with flip and a routing daemon, and the router between them and
@@ -167,8 +159,7 @@ impl Network {
         fs::write(&config, text.replace("router-id 10.0.0.1", &format!("router-id 10.0.0.{}", host + 1)))
             .unwrap();
         let mut vtysh = Command::new("vtysh");
-        let output = vtysh.arg("--vty_socket").arg(&folder).arg("-f").arg(&config).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
+        vtysh.arg("--vty_socket").arg(&folder).arg("-f").arg(&config).run().ok();
         daemons.into()
     }
 
@@ -214,23 +205,20 @@ impl Network {
         let check = |file: &Path| {
             let mut flip = self.lab.command(Who::Host(0), flip()).unwrap();
             flip.args(["check", "--strict", "--id", IDS[0], "--config"]).arg(file).arg("--state-dir");
-            flip.arg(self.dir.path()).output().unwrap()
+            flip.arg(self.dir.path()).run()
         };
-        let fine = check(&self.config());
-        assert!(fine.status.success(), "{fine:?}");
+        check(&self.config()).ok();
         let text = fs::read_to_string(self.config()).unwrap();
         let file = self.dir.path().join("network.json");
         fs::write(&file, text.replace(SIX, &format!("{SIX}/64"))).unwrap();
-        let warned = String::from_utf8(check(&file).stderr).unwrap();
-        assert!(warned.contains("2001:db8::10/64 is on `lo`: this prefix"), "{warned}");
+        check(&file).warns("2001:db8::10/64 is on `lo`: this prefix");
     }
 
     /// Runs a command of flip on a server.
     fn flip(&self, host: usize, arguments: &[&str]) {
         let mut command = Command::new(flip());
         command.args(arguments).args(["--id", IDS[host], "--state-dir"]).arg(self.dir.path());
-        let output = command.output().unwrap();
-        assert!(output.status.success(), "flip {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+        command.run().ok();
     }
 
     /// Returns the server that answers the client at an address.
@@ -267,7 +255,7 @@ impl Drop for Network {
         if thread::panicking() {
             let socket = self.dir.path().join(format!("bird{ROUTER}"));
             if let Ok(routes) = Command::new("birdc").arg("-s").arg(socket).args(["show", "route"]).output() {
-                eprintln!("--- the router\n{}", String::from_utf8_lossy(&routes.stdout));
+                eprintln!("--- the router\n{}", Outcome::from(routes).stdout);
             }
             for entry in fs::read_dir(self.dir.path()).into_iter().flatten().flatten() {
                 let text = fs::read_to_string(entry.path()).unwrap_or_default();

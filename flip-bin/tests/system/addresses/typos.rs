@@ -1,7 +1,6 @@
 //! Changes of addresses that only a host can find fault with. They are typed on the voter, which
 //! has no part in the addresses.
 
-use std::process::Command;
 use std::time::Duration;
 
 use flip_tests::cluster::{Cluster, ClusterSpec};
@@ -9,7 +8,8 @@ use flip_tests::lab::vip;
 use flip_tests::probe::Probe;
 use serde_json::json;
 
-use crate::support::{TIMEOUT, flip, text};
+use crate::support::run::Daemons;
+use crate::support::{TIMEOUT, flip};
 
 const VOTER: usize = 2;
 
@@ -24,14 +24,6 @@ fn started() -> Cluster {
     (0..3).for_each(|n| cluster.restart(n).unwrap());
     cluster.wait_healthy(TIMEOUT).unwrap();
     cluster
-}
-
-/// Runs a command on the voter, which must end with `code`. Returns its output.
-fn run(cluster: &Cluster, words: &[&str], code: i32) -> String {
-    let out = Command::new(flip()).args(words).arg("--socket").arg(cluster.socket(VOTER)).output().unwrap();
-    let output = text(&out.stdout) + &text(&out.stderr);
-    assert_eq!(out.status.code(), Some(code), "{words:?}: {output}");
-    output
 }
 
 #[test]
@@ -49,7 +41,7 @@ fn what_no_host_could_bring_up_is_refused_and_costs_no_request() {
         (r#"checks=[{"type": "exec", "command": "/no/such/check"}]"#, "/no/such/check cannot be read"),
         (r#"checks=[{"type": "postgres", "password_file": "/no/file"}]"#, "/no/file cannot be read"),
     ] {
-        let why = run(&cluster, &["item", "set", "ip", &address, setting, "--force"], 1);
+        let why = cluster.flip(VOTER, &["item", "set", "ip", &address, setting, "--force"]).exits(1).text();
         assert!(why.contains("nothing was changed: no server could hold"), "{why}");
         assert!(why.matches(reason).count() >= 2, "each holder has its reason: {why}");
     }
@@ -65,11 +57,11 @@ fn an_address_stays_up_while_its_new_interface_is_missing() {
     let probe = Probe::start(cluster.lab(), vip(0), Duration::from_millis(10)).unwrap();
     probe.wait_answered(TIMEOUT).unwrap();
 
-    run(&cluster, &["system", "set", "ip", "config.interface=ens3", "--allow-unserved"], 0);
+    cluster.flip(VOTER, &["system", "set", "ip", "config.interface=ens3", "--allow-unserved"]).ok();
     let is_kept = |why: String| why.contains("keeps its old definition");
     cluster.wait_for(0, TIMEOUT, |status| status.items[0].local_problem().is_some_and(is_kept)).unwrap();
 
-    run(&cluster, &["system", "set", "ip", "config.interface=eth0"], 0);
+    cluster.flip(VOTER, &["system", "set", "ip", "config.interface=eth0"]).ok();
     cluster.wait_healthy(TIMEOUT).unwrap();
     assert_eq!(probe.stop().unwrap().lost(), 0);
 }
@@ -80,7 +72,9 @@ fn an_address_moves_to_the_host_that_has_the_interface() {
     let cluster = started();
     let holder = flip_tests::cluster::name(0);
 
-    let done = run(&cluster, &["server", "set", &holder, "config.interface=ens3"], 0);
-    assert!(done.contains(&format!("warning: {holder} cannot hold")), "{done}");
+    cluster
+        .flip(VOTER, &["server", "set", &holder, "config.interface=ens3"])
+        .ok()
+        .says(&format!("warning: {holder} cannot hold"));
     flip_tests::probe::wait_held(cluster.lab(), vip(0), TIMEOUT, |hosts| hosts.iter().eq(&[1])).unwrap();
 }

@@ -8,24 +8,13 @@ use std::time::Instant;
 use flip_core::status::Status;
 use flip_tests::lab::{Lab, Process, Who};
 
+use crate::support::run::{Run, ip};
 use crate::support::{TIMEOUT, flip};
 
 const IDS: [&str; 3] = ["web1", "web2", "web3"];
 
 fn page(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/vip").join(file)
-}
-
-/// Runs `ip` on a host, and returns its output.
-fn ip(lab: &Lab, host: usize, arguments: &str) -> String {
-    let output = lab
-        .enter(Who::Host(host), || {
-            std::process::Command::new("ip").args(arguments.split(' ')).output().unwrap()
-        })
-        .unwrap();
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "ip {arguments}: {error}");
-    String::from_utf8(output.stdout).unwrap()
 }
 
 struct Example {
@@ -38,11 +27,11 @@ impl Example {
     fn start() -> Self {
         let lab = Lab::new(3).unwrap();
         for host in 0..3 {
-            ip(&lab, host, &format!("addr add 10.0.0.{}/24 dev eth0", host + 1));
+            ip(&lab, Who::Host(host), &format!("addr add 10.0.0.{}/24 dev eth0", host + 1));
             // The interface to the outside, with nothing behind it.
-            ip(&lab, host, "link add wan type veth peer name world");
-            ip(&lab, host, "link set wan up");
-            ip(&lab, host, "link set world up");
+            ip(&lab, Who::Host(host), "link add wan type veth peer name world");
+            ip(&lab, Who::Host(host), "link set wan up");
+            ip(&lab, Who::Host(host), "link set world up");
         }
         let mut example = Self { lab, dir: tempfile::tempdir().unwrap(), daemons: Vec::new() };
         for (host, id) in IDS.into_iter().enumerate() {
@@ -58,7 +47,7 @@ impl Example {
     fn status(&self, host: usize) -> Option<Status> {
         let mut status = std::process::Command::new(flip());
         status.args(["status", "--json", "--id", IDS[host], "--state-dir"]).arg(self.dir.path());
-        serde_json::from_slice(&status.output().unwrap().stdout).ok()
+        serde_json::from_str(&status.run().stdout).ok()
     }
 
     /// Waits until `says` finds something in the status of a host, and returns it.
@@ -75,7 +64,7 @@ impl Example {
     }
 
     fn addresses(&self, host: usize) -> String {
-        ip(&self.lab, host, "-br address")
+        ip(&self.lab, Who::Host(host), "-br address")
     }
 }
 
@@ -106,11 +95,11 @@ fn the_vip_example_does_what_its_page_says() {
         let addresses = example.addresses(host);
         assert!(there.iter().all(|address| addresses.contains(address)), "host {host}: {addresses}");
     }
-    let on_wan = ip(&example.lab, 1, "address show dev wan");
+    let on_wan = ip(&example.lab, Who::Host(1), "address show dev wan");
     assert!(on_wan.contains(SHOP[0]) && on_wan.contains(SHOP[1]) && !on_wan.contains(SHOP[2]), "{on_wan}");
-    assert!(ip(&example.lab, 2, "-d link show type macvlan").contains("00:00:5e:00:01:07"));
-    assert!(ip(&example.lab, 0, "rule").contains("from 10.0.0.12 lookup 100"));
-    assert!(ip(&example.lab, 0, "route show table 100").contains("via 10.0.0.254"));
+    assert!(ip(&example.lab, Who::Host(2), "-d link show type macvlan").contains("00:00:5e:00:01:07"));
+    assert!(ip(&example.lab, Who::Host(0), "rule").contains("from 10.0.0.12 lookup 100"));
+    assert!(ip(&example.lab, Who::Host(0), "route show table 100").contains("via 10.0.0.254"));
 
     // With the cable unplugged, the whole group is on one other server.
     example.lab.cut(1).unwrap();
@@ -132,7 +121,7 @@ fn the_vip_example_does_what_its_page_says() {
     assert_eq!(SHOP.iter().filter(|address| has(other, address)).count(), 0, "{}", example.addresses(other));
 
     // An interface of the group is switched off, and the whole group moves.
-    ip(&example.lab, holder, "link set wan down");
+    ip(&example.lab, Who::Host(holder), "link set wan down");
     example.wait(0, "shop moves on", |status| {
         let shop = status.items.iter().find(|item| item.item == "shop")?;
         shop.holders

@@ -18,7 +18,8 @@ use std::time::Duration;
 
 use crate::support::http::{by_socket, by_tcp, exchange, request};
 use crate::support::one::{ADMIN, One, READ, secret};
-use crate::support::{self, TIMEOUT};
+use crate::support::run::Daemons;
+use crate::support::{TIMEOUT, healthy, started};
 use flip_core::status::Status;
 use flip_tests::local::{Local, free_port};
 use flip_tests::until::until;
@@ -462,11 +463,9 @@ fn a_token_file_is_read_whole_or_refused() {
 #[test]
 #[ignore = "system"]
 fn tokens_that_cannot_be_used_stop_the_start() {
-    let flip = support::flip();
     let admin = json!({"listen": format!("127.0.0.1:{}", free_port()), "token_file": "token"});
     let keys = Map::from_iter([("admin".to_owned(), admin)]);
-    let mut local = Local::prepare(flip, 1, 0, &["one"], keys).unwrap();
-    local.start(0).unwrap();
+    let mut local = started(1, 0, &["one"], keys);
     assert_eq!(local.wait(0).unwrap().code(), Some(1));
     assert!(
         local.log(0).contains("cannot read the tokens in") && local.log(0).contains("flip keygen --out"),
@@ -484,32 +483,22 @@ fn tokens_that_cannot_be_used_stop_the_start() {
 #[test]
 #[ignore = "system"]
 fn drain_waits_until_the_server_is_empty() {
-    let flip = support::flip();
-    let mut local = Local::prepare(flip, 3, 1, &["one", "two"], Map::new()).unwrap();
-    (0..3).for_each(|n| local.start(n).unwrap());
-    (0..3).for_each(|n| drop(local.watch(n).unwrap().until(TIMEOUT, Status::healthy).unwrap()));
-    let run = |args: &[&str]| {
-        let out = local.command_about(1, args).output().unwrap();
-        let text = |bytes| String::from_utf8(bytes).unwrap();
-        (out.status.code(), text(out.stdout), text(out.stderr))
-    };
+    let local = healthy(3, 1, &["one", "two"], Map::new());
+    let run = |args: &[&str]| local.flip(1, args);
     let holds = |server: &str| {
-        let (_, line, _) = run(&["status", "--json"]);
-        let status: Status = serde_json::from_str(&line).unwrap();
+        let status: Status = run(&["status", "--json"]).json();
         status.items.iter().filter(|item| item.holders.iter().any(|holder| holder.server == server)).count()
     };
     assert_eq!((holds("a"), holds("b")), (1, 1));
-    let (code, told, _) = run(&["drain", "a"]);
-    assert_eq!(code, Some(0), "{told}");
+    run(&["drain", "a"]).ok();
     assert_eq!(holds("a"), 0, "it was waited for");
     // No other server may hold the items. The command says so at once, because a reboot would
     // interrupt them.
-    let (code, _, told) = run(&["drain", "b"]);
-    assert_eq!(code, Some(1));
+    let told = run(&["drain", "b"]).exits(1).stderr;
     let why = "b cannot be stopped safely now: no server would hold one and two. Wait for a (drained until `flip \
          undrain a`)";
     assert!(told.contains(why), "{told}");
-    assert_eq!(run(&["undrain", "a"]).0, Some(0));
-    assert_eq!(run(&["drain", "b", "--no-wait"]).0, Some(0));
-    assert_eq!(run(&["drain", "zzz"]).0, Some(1));
+    run(&["undrain", "a"]).ok();
+    run(&["drain", "b", "--no-wait"]).ok();
+    run(&["drain", "zzz"]).exits(1);
 }

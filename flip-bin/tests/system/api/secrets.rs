@@ -11,6 +11,7 @@ use flip_tests::local::name;
 
 use super::*;
 use crate::support::flip;
+use crate::support::run::Run;
 
 /// The beginning of every secret.
 const MARK: &str = "s3cr3t";
@@ -288,29 +289,24 @@ fn a_secret_in_a_config_that_everybody_can_read_is_a_warning_and_export_names_it
     local.start(0).unwrap();
     local.until_all(1, TIMEOUT, |_| true);
     let (dir, config) = (local.state_dir(), local.config());
-    let run = |words: &[&str]| {
-        let out = local.command_about(0, words).arg("--config").arg(&config).output().unwrap();
-        (out.status.code(), String::from_utf8(out.stderr).unwrap())
-    };
+    let run = |words: &[&str]| local.command_about(0, words).arg("--config").arg(&config).run();
     let strict = |mode| {
         std::fs::set_permissions(&config, std::fs::Permissions::from_mode(mode)).unwrap();
         run(&["check", "--strict"])
     };
-    let (code, said) = run(&["export"]);
-    assert!(code == Some(0) && said.contains("contains secrets, such as `key`"), "{said}");
-    assert_eq!(strict(0o640), (Some(0), String::new()));
-    let (code, said) = strict(0o644);
-    assert!(code == Some(1) && said.contains("(mode 644) and contains the cluster key"), "{said}");
-    assert_eq!(run(&["check"]).0, Some(0));
+    run(&["export"]).ok().warns("contains secrets, such as `key`");
+    assert_eq!(strict(0o640).ok().stderr, "");
+    strict(0o644).exits(1).warns("(mode 644) and contains the cluster key");
+    run(&["check"]).ok();
 
     let mut written: Value = serde_json::from_str(&std::fs::read_to_string(&config).unwrap()).unwrap();
     secret(dir, "key", written.as_object_mut().unwrap().remove("key").unwrap().as_str().unwrap());
     written["key_file"] = json!("key");
     std::fs::write(&config, written.to_string()).unwrap();
-    assert_eq!(strict(0o644), (Some(0), String::new()));
-    assert_eq!(run(&["export"]), (Some(0), String::new()));
+    assert_eq!(strict(0o644).ok().stderr, "");
+    assert_eq!(run(&["export"]).ok().stderr, "");
     written["cluster"]["system"]["items"]["config"] = json!({"password": MARK});
     std::fs::write(&config, written.to_string()).unwrap();
-    let (code, said) = strict(0o644);
-    assert!(code == Some(1) && said.contains("items.config.password") && !said.contains(MARK), "{said}");
+    let said = strict(0o644).exits(1).stderr;
+    assert!(said.contains("items.config.password") && !said.contains(MARK), "{said}");
 }

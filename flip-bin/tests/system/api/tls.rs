@@ -1,13 +1,12 @@
 //! TLS, and certificates of clients.
 
-use std::process::Output;
-
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use serde_json::json;
 
 use super::*;
 use crate::support;
 use crate::support::http::{by_tcp, request};
+use crate::support::run::{Outcome, Run};
 
 /// Returns a certificate authority.
 fn authority() -> CertifiedIssuer<'static, KeyPair> {
@@ -46,18 +45,14 @@ fn by_tls_with_the_certificate_of_a_client() {
     let tls = json!({"cert": path("cert.pem"), "key": path("key.pem"), "client_ca": path("clients.pem")});
     let one = One::start(json!({"token_file": "token", "tls": tls}), json!({}));
     let url = format!("https://127.0.0.1:{}", one.port);
-    let run = |args: &[&str]| -> Output {
+    let run = |args: &[&str]| -> Outcome {
         let mut command = one.local.command();
-        command.args(["members", "--json", "--api", &url]).args(args).output().unwrap()
+        command.args(["members", "--json", "--api", &url]).args(args).run()
     };
     let (token, ca, me) = (path("token"), path("ca.pem"), path("me.pem"));
-    let told = |out: &Output| String::from_utf8_lossy(&out.stderr).into_owned();
-    let fine = run(&["--token-file", &token, "--ca", &ca, "--client-cert", &me]);
-    assert_eq!(fine.status.code(), Some(0), "{}", told(&fine));
-    assert!(String::from_utf8_lossy(&fine.stdout).starts_with("[{\"id\":\"a\""), "{fine:?}");
-    let without_token = run(&["--ca", &ca, "--client-cert", &me]);
-    assert_eq!(without_token.status.code(), Some(1));
-    assert!(told(&without_token).contains("the request has no token"), "{}", told(&without_token));
+    let fine = run(&["--token-file", &token, "--ca", &ca, "--client-cert", &me]).ok();
+    assert!(fine.stdout.starts_with("[{\"id\":\"a\""), "{fine:?}");
+    run(&["--ca", &ca, "--client-cert", &me]).exits(1).warns("the request has no token");
     for (what, args) in [
         ("no certificate of its own", vec!["--token-file", &token, "--ca", &ca]),
         (
@@ -69,8 +64,7 @@ fn by_tls_with_the_certificate_of_a_client() {
             vec!["--token-file", &token, "--ca", &path("clients.pem"), "--client-cert", &me],
         ),
     ] {
-        let out = run(&args);
-        assert_eq!(out.status.code(), Some(2), "{what}: {}", told(&out));
+        assert_eq!(run(&args).code, Some(2), "{what}");
     }
     // The certificate is renewed, by another authority.
     let renewed = authority();
@@ -78,8 +72,7 @@ fn by_tls_with_the_certificate_of_a_client() {
     for (name, text) in [("ca.pem", renewed.pem()), ("cert.pem", cert), ("key.pem", key)] {
         secret(dir.path(), name, &text);
     }
-    let fine = run(&["--token-file", &token, "--ca", &ca, "--client-cert", &me]);
-    assert_eq!(fine.status.code(), Some(0), "{}", told(&fine));
+    run(&["--token-file", &token, "--ca", &ca, "--client-cert", &me]).ok();
     // Without TLS, the client gets no answer at all.
     let mut stream = by_tcp(one.port);
     std::io::Write::write_all(&mut stream, &request("GET", "/healthz", &[], None)).unwrap();

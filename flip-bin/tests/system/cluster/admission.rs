@@ -12,7 +12,8 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Map, Value, json};
 
-use crate::support::{TIMEOUT, flip, text};
+use crate::support::run::{Daemons, Outcome};
+use crate::support::{TIMEOUT, flip};
 
 const SCRIPT: &str = r#"return {
     settings = { "zone" },
@@ -67,9 +68,8 @@ impl Servers {
     }
 
     /// Returns the exit code and the output of a command.
-    fn flip(&self, n: usize, words: &[&str]) -> (i32, String) {
-        let out = self.local.command_about(n, words).output().unwrap();
-        (out.status.code().unwrap(), text(&out.stdout) + &text(&out.stderr))
+    fn flip(&self, n: usize, words: &[&str]) -> Outcome {
+        self.local.flip(n, words)
     }
 }
 
@@ -119,13 +119,13 @@ fn compare_answers(rounds: usize) {
 
         fs::rename(copy, place).unwrap();
         let (dry_run, reload) = (servers.flip(n, &["reload", "--dry-run"]), servers.flip(n, &["reload"]));
-        let codes = [check.0, dry_run.0, reload.0];
+        let codes = [&check, &dry_run, &reload].map(|it| it.code.unwrap());
         assert!(
             matches!(codes, [0, 0, 0] | [2, 1, 1]),
             "round {round}, {file}\n{check:?}\n{dry_run:?}\n{reload:?}"
         );
 
-        if reload.0 == 0 {
+        if reload.is_ok() {
             accepted[n].push(file);
             servers.local.until_all(3, TIMEOUT, Status::healthy);
         } else {
@@ -154,14 +154,13 @@ fn check_and_reload_agree_on_a_thousand_edits() {
 fn a_change_fails_if_it_leaves_an_item_unserved() {
     let servers = Servers::start();
 
-    let (code, why) = servers.flip(2, &["system", "set", "items", "config.zone=down"]);
-    assert_eq!(code, 1, "{why}");
-    assert!(
-        why.contains("the change is in effect, but has left x unserved") && why.contains("the zone is down"),
-        "{why}"
-    );
+    servers
+        .flip(2, &["system", "set", "items", "config.zone=down"])
+        .exits(1)
+        .says("the change is in effect, but has left x unserved")
+        .says("the zone is down");
 
-    assert_eq!(servers.flip(2, &["system", "set", "items", "config.zone=up"]).0, 0);
+    servers.flip(2, &["system", "set", "items", "config.zone=up"]).ok();
     servers.local.until_all(3, TIMEOUT, Status::healthy);
 }
 
@@ -171,12 +170,10 @@ fn a_change_waits_for_a_slow_start_unless_it_has_a_timeout() {
     let servers = Servers::start();
     let set = |words: &[&str]| servers.flip(2, &[&["system", "set", "items", "timeout=1m"], words].concat());
 
-    let (code, said) = set(&["config.zone=slow"]);
-    assert_eq!(code, 0, "{said}");
+    set(&["config.zone=slow"]).ok();
 
-    assert_eq!(set(&["config.zone=up"]).0, 0);
-    let (code, said) = set(&["config.zone=slow", "--timeout", "1s"]);
-    assert_eq!(code, 3, "{said}");
+    set(&["config.zone=up"]).ok();
+    set(&["config.zone=slow", "--timeout", "1s"]).exits(3);
 }
 
 #[test]
@@ -189,11 +186,12 @@ fn a_check_says_what_it_could_not_ask() {
     let check = ["check", "--config", path.to_str().unwrap()];
 
     servers.local.kill(1).unwrap();
-    let (code, output) = servers.flip(2, &check);
-    assert!(code == 0 && output.contains(&format!("could not ask {}", name(1))), "{output}");
+    servers.flip(2, &check).ok().says(&format!("could not ask {}", name(1)));
 
     servers.local.kill(2).unwrap();
-    let (code, output) = servers.flip(2, &check);
-    assert!(code == 0 && output.contains("would, on all servers, change system items"), "{output}");
-    assert!(output.contains("not checked, because no daemon answers here"), "{output}");
+    servers
+        .flip(2, &check)
+        .ok()
+        .says("would, on all servers, change system items")
+        .says("not checked, because no daemon answers here");
 }

@@ -1,7 +1,6 @@
 //! Servers with the same file that found a cluster by `bootstrap_expect`, on real daemons on loopback.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use flip_core::status::Status;
 use flip_tests::local::{Local, free_port, name};
@@ -9,9 +8,8 @@ use flip_tests::until::until;
 use serde_json::{Map, Value, json};
 
 use super::join::{ask, file, member};
-use crate::support::flip;
-
-const TIMEOUT: Duration = Duration::from_secs(120);
+use crate::support::run::{Daemons, Run};
+use crate::support::{TIMEOUT, flip, started};
 
 /// Servers whose files differ only in id and port. The first three are the seeds.
 struct Servers {
@@ -52,10 +50,10 @@ fn lose_disk(local: &mut Local, n: usize) {
 
 /// Waits until `flip status` of a server, which may not have a node yet, passes a test.
 fn until_status(local: &Local, n: usize, wanted: impl Fn(&Status) -> bool) {
-    let status = || local.command_about(n, &["status", "--json"]).output().unwrap().stdout;
-    let context = || format!("{}\n{}", String::from_utf8_lossy(&status()), local.log(n));
+    let status = || local.flip(n, &["status", "--json"]).stdout;
+    let context = || format!("{}\n{}", status(), local.log(n));
     until("the status is as expected", TIMEOUT, context, || {
-        serde_json::from_slice::<Status>(&status()).is_ok_and(|it| wanted(&it))
+        serde_json::from_str::<Status>(&status()).is_ok_and(|it| wanted(&it))
     });
 }
 
@@ -81,11 +79,14 @@ fn until_whole(local: &Local, count: usize) {
 #[ignore = "system"]
 fn seeds_found_one_cluster_and_return_to_it_without_a_disk() {
     let mut servers = Servers::new();
-    let check = servers.local.command().arg("check").arg("--config").arg(servers.write_file(0, "x")).output();
-    assert!(
-        String::from_utf8_lossy(&check.as_ref().unwrap().stdout).contains("or bootstrap one"),
-        "{check:?}"
-    );
+    servers
+        .local
+        .command()
+        .arg("check")
+        .arg("--config")
+        .arg(servers.write_file(0, "x"))
+        .run()
+        .prints("or bootstrap one");
 
     // Neither a server that is no seed, nor one seed with it, founds anything.
     servers.start(3);
@@ -139,8 +140,7 @@ fn a_majority_founds_once_its_files_agree_and_the_last_seed_joins() {
 #[test]
 #[ignore = "system"]
 fn a_sole_first_server_with_join_founds_no_second_cluster() {
-    let mut local = Local::prepare(flip(), 1, 0, &["x"], Map::new()).unwrap();
-    local.start(0).unwrap();
+    let mut local = started(1, 0, &["x"], Map::new());
     let port = free_port();
     let b = file(&local, "b", json!({ "port": port, "join": member(&local, 0) }));
     local.start_with(1, &b, &[]).unwrap();

@@ -1,6 +1,6 @@
 //! Changes of a running cluster by the command line, on real daemons on loopback.
 
-use std::process::{Command, Output};
+use std::process::Command;
 
 use flip_core::event::ItemState;
 use flip_core::status::{ItemStatus, Status};
@@ -9,12 +9,12 @@ use flip_tests::until::until_ok;
 use rustix::process::Signal;
 use serde_json::{Map, Value, json};
 
-use crate::support::{TIMEOUT, flip, text};
+use crate::support::run::{Daemons, Run};
+use crate::support::{TIMEOUT, flip, healthy, started};
 
 /// Starts three daemons, and waits until all are up and each item is in its place.
 fn three() -> Local {
-    let mut local = Local::prepare(flip(), 3, 0, &["x", "y"], Map::new()).unwrap();
-    (0..3).for_each(|n| local.start(n).unwrap());
+    let local = started(3, 0, &["x", "y"], Map::new());
     everywhere(&local, |status| status.healthy() && status.catalog.as_ref().is_some_and(|c| c.complete));
     local
 }
@@ -24,24 +24,18 @@ fn everywhere(local: &Local, wanted: impl Fn(&Status) -> bool) {
     local.until_all(3, TIMEOUT, wanted);
 }
 
-fn ask(local: &Local, n: usize, words: &[&str]) -> Output {
-    local.command_about(n, words).output().unwrap()
-}
-
 /// Runs a command whose change a majority has to save, and returns its output.
 fn done(local: &Local, n: usize, words: &[&str]) -> String {
-    let out = ask(local, n, words);
-    assert_eq!(out.status.code(), Some(0), "{words:?}: {}{}", text(&out.stdout), text(&out.stderr));
-    let said = text(&out.stdout);
+    let said = local.flip(n, words).ok().stdout;
     assert!(said.contains(" voters)"), "{words:?}: {said}");
     said
 }
 
 /// Runs a command that has to be refused, and returns the reason, which is one line.
 fn refused(local: &Local, n: usize, words: &[&str]) -> String {
-    let out = ask(local, n, words);
-    let why = text(&out.stderr);
-    assert_eq!((out.status.code(), text(&out.stdout).as_str()), (Some(1), ""), "{words:?}: {why}");
+    let out = local.flip(n, words);
+    let why = out.stderr;
+    assert_eq!((out.code, out.stdout.as_str()), (Some(1), ""), "{words:?}: {why}");
     assert_eq!(why.lines().count(), 1, "{why}");
     why.trim_end().strip_prefix("error: ").unwrap().to_owned()
 }
@@ -57,7 +51,7 @@ fn active(status: &Status, name: &str) -> Vec<String> {
 }
 
 fn now(local: &Local, n: usize) -> Status {
-    serde_json::from_slice(&local.status_command(n).arg("--json").output().unwrap().stdout).unwrap()
+    local.status_command(n).arg("--json").run().json()
 }
 
 /// An item that lost its home to a restart stays where it is, and everybody sees who wants that.
@@ -112,12 +106,13 @@ fn items_are_only_where_they_may_be() {
             && active(status, "w").len() == 1
             && active(status, "w") != ["c"]
     });
-    assert_eq!(ask(&local, 0, &["drain", "c"]).status.code(), Some(0));
+    local.flip(0, &["drain", "c"]).ok();
     everywhere(&local, |status| active(status, "z") == ["b"] && active(status, "w") == ["a"]);
     let why = refused(&local, 0, &["move", "z", "a"]);
     assert!(why.contains("z is restricted to b, c;"), "{why}");
-    let out = text(&ask(&local, 0, &["why", "z"]).stdout);
-    assert!(out.contains("a is not eligible: not listed in `servers` of the item or its system"), "{out}");
+    local
+        .flip(0, &["why", "z"])
+        .prints("a is not eligible: not listed in `servers` of the item or its system");
 }
 
 #[test]
@@ -152,20 +147,17 @@ fn items_come_change_move_and_go_by_command() {
     done(&local, 0, &["move", "z", "c", "--no-wait"]);
     everywhere(&local, |status| status.healthy() && active(status, "z") == ["c"]);
     // It has a new home since.
-    let out = ask(&local, 0, &["move", "z", "home"]);
+    let out = local.flip(0, &["move", "z", "home"]);
     let said = "z is already on its preferred server c. To move it, run: flip move z a\n";
-    assert_eq!((out.status.code(), text(&out.stderr)), (Some(0), said.to_owned()));
+    assert_eq!((out.code, out.stderr), (Some(0), said.to_owned()));
     // A server that may hold nothing at the moment can become the home, and gets the item later.
-    assert_eq!(ask(&local, 0, &["drain", "a"]).status.code(), Some(0));
-    let out = ask(&local, 1, &["move", "z", "a"]);
-    assert_eq!(out.status.code(), Some(3), "{}", text(&out.stderr));
-    assert!(
-        text(&out.stderr).contains("a is now the preferred server of z, but cannot acquire it yet")
-            && text(&out.stderr).contains("a is not eligible: drained"),
-        "{}",
-        text(&out.stderr)
-    );
-    assert_eq!(ask(&local, 0, &["undrain", "a"]).status.code(), Some(0));
+    local.flip(0, &["drain", "a"]).ok();
+    local
+        .flip(1, &["move", "z", "a"])
+        .exits(3)
+        .warns("a is now the preferred server of z, but cannot acquire it yet")
+        .warns("a is not eligible: drained");
+    local.flip(0, &["undrain", "a"]).ok();
     everywhere(&local, |status| status.healthy() && active(status, "z") == ["a"]);
 
     // Every server refuses a wrong edit in the same way, and nothing changes.
@@ -187,13 +179,12 @@ fn items_come_change_move_and_go_by_command() {
             assert!(said.contains(why), "{words:?}: {said}");
         }
     }
-    let out = ask(&local, 0, &["item", "add", "items", "z", "--json"]);
-    let said: Value = serde_json::from_slice(&out.stdout).unwrap();
-    assert_eq!((out.status.code(), &said["error"]["code"]), (Some(1), &json!("refused")));
-    let out = ask(&local, 0, &["item", "add", "items", "{name"]);
-    assert_eq!(out.status.code(), Some(2), "no JSON");
-    let out = ask(&local, 0, &["item", "add", "items", "l", "--local", "--json"]);
-    let said: Value = serde_json::from_slice(&out.stdout).unwrap();
+    let out = local.flip(0, &["item", "add", "items", "z", "--json"]);
+    let said: Value = out.json();
+    assert_eq!((out.code, &said["error"]["code"]), (Some(1), &json!("refused")));
+    let out = local.flip(0, &["item", "add", "items", "{name"]);
+    assert_eq!(out.code, Some(2), "no JSON");
+    let said: Value = local.flip(0, &["item", "add", "items", "l", "--local", "--json"]).json();
     assert!(said["done"].as_str().unwrap().contains("saved on this server"), "{said}");
     everywhere(&local, |status| status.healthy() && active(status, "l").len() == 1);
 
@@ -204,8 +195,7 @@ fn items_come_change_move_and_go_by_command() {
         let names: Vec<_> = status.items.iter().map(|item| item.item.as_str()).collect();
         status.healthy() && names == ["y", "w", "l"]
     });
-    let table = text(&local.status_command(0).arg("--verbose").output().unwrap().stdout);
-    assert!(table.contains("\ncatalog: config file version 0 ("), "{table}");
+    local.status_command(0).arg("--verbose").run().prints("\ncatalog: config file version 0 (");
 }
 
 #[test]
@@ -231,24 +221,19 @@ fn what_was_acknowledged_outlives_the_death_of_all() {
     // Without a majority the edit is in effect, and the answer promises no more than that.
     local.kill(1).unwrap();
     local.kill(2).unwrap();
-    let out = ask(&local, 0, &["item", "add", "items", "late", "--timeout", "1"]);
-    let said = text(&out.stderr);
-    assert_eq!(out.status.code(), Some(3), "{said}");
+    let said = local.flip(0, &["item", "add", "items", "late", "--timeout", "1"]).exits(3).stderr;
     assert!(said.contains("but the change is saved on only 1 of 3 voters (2 are needed)"), "{said}");
     assert!(said.contains("do not repeat the request"), "{said}");
-    let out = ask(&local, 0, &["item", "add", "items", "later", "--timeout", "1", "--json"]);
-    let said: Value = serde_json::from_slice(&out.stdout).unwrap();
-    assert_eq!((out.status.code(), &said["error"]["code"]), (Some(3), &json!("unacknowledged")));
-    assert_eq!(ask(&local, 0, &["item", "add", "items", "here", "--local"]).status.code(), Some(0));
+    let out = local.flip(0, &["item", "add", "items", "later", "--timeout", "1", "--json"]);
+    let said: Value = out.json();
+    assert_eq!((out.code, &said["error"]["code"]), (Some(3), &json!("unacknowledged")));
+    local.flip(0, &["item", "add", "items", "here", "--local"]).ok();
     local.start(1).unwrap();
     local.start(2).unwrap();
     everywhere(&local, |status| {
         kept(status) && ["late", "later", "here"].iter().all(|name| active(status, name).len() == 1)
     });
-    assert_eq!(
-        ask(&local, 1, &["item", "remove", "q", "--api", "http://127.0.0.1:1"]).status.code(),
-        Some(2)
-    );
+    local.flip(1, &["item", "remove", "q", "--api", "http://127.0.0.1:1"]).exits(2);
 }
 
 #[test]
@@ -296,14 +281,12 @@ fn systems_and_servers_come_and_go() {
 #[ignore = "system"]
 fn a_server_that_removes_itself_answers_before_it_ends() {
     for more in [&[][..], &["--local"]] {
-        let mut local = Local::prepare(flip(), 4, 0, &["x"], Map::new()).unwrap();
-        (0..4).for_each(|n| local.start(n).unwrap());
-        local.until_all(4, TIMEOUT, Status::healthy);
+        let mut local = healthy(4, 0, &["x"], Map::new());
         until_ok("d is removed", TIMEOUT, || {
-            let out = ask(&local, 3, &[&["server", "remove", "d"], more].concat());
+            let out = local.flip(3, &[&["server", "remove", "d"], more].concat());
             // The voters refuse a change just after their start.
-            assert_ne!(out.status.code(), Some(2), "{out:?}\n{}", local.log(3));
-            if out.status.success() { Ok(()) } else { Err(text(&out.stderr)) }
+            assert_ne!(out.code, Some(2), "{out:?}\n{}", local.log(3));
+            if out.is_ok() { Ok(()) } else { Err(out.stderr) }
         });
         assert!(local.wait(3).unwrap().success());
         local.until_all(3, TIMEOUT, |status| status.members.len() == 3);
@@ -327,14 +310,7 @@ fn three_systems_of_a_file_begin_on_three_servers() {
     let file = local.state_dir().join("three.json");
     let check = |config: &Value| {
         std::fs::write(&file, config.to_string()).unwrap();
-        text(
-            &Command::new(flip())
-                .args(["check", "--id", "a", "--config"])
-                .arg(&file)
-                .output()
-                .unwrap()
-                .stdout,
-        )
+        Command::new(flip()).args(["check", "--id", "a", "--config"]).arg(&file).run().stdout
     };
     let said = check(&config);
     assert!(said.contains("a gets more items than other servers"), "{said}");
@@ -382,8 +358,7 @@ fn a_script_that_is_missing_on_others_keeps_only_its_own_items_away() {
 
     for n in 1..3 {
         std::fs::write(scripts(n).join("job.lua"), script).unwrap();
-        let out = ask(&local, n, &["reload"]);
-        assert_eq!(out.status.code(), Some(0), "{}", text(&out.stderr));
+        local.flip(n, &["reload"]).ok();
     }
     done(&local, 0, &["move", "j", "b", "--no-wait"]);
     everywhere(&local, |status| status.healthy() && active(status, "j") == ["b"]);
@@ -395,8 +370,7 @@ fn a_script_that_is_missing_on_others_keeps_only_its_own_items_away() {
 #[test]
 #[ignore = "system"]
 fn a_server_that_was_removed_while_it_was_away_holds_nothing_when_it_is_back() {
-    let mut local = Local::prepare(flip(), 3, 0, &["x", "y", "z"], Map::new()).unwrap();
-    (0..3).for_each(|n| local.start(n).unwrap());
+    let local = started(3, 0, &["x", "y", "z"], Map::new());
     everywhere(&local, |status| status.healthy() && status.catalog.as_ref().is_some_and(|c| c.complete));
     done(&local, 0, &["system", "set", "items", "isolated=take"]);
     everywhere(&local, |status| {
@@ -405,10 +379,7 @@ fn a_server_that_was_removed_while_it_was_away_holds_nothing_when_it_is_back() {
     let address = now(&local, 2).members[2].address.clone();
     local.signal(2, Signal::STOP).unwrap();
     local.until_all(2, TIMEOUT, |status| active(status, "z").iter().all(|server| server != "c"));
-    until_ok("c is removed", TIMEOUT, || {
-        let out = ask(&local, 0, &["server", "remove", "c"]);
-        if out.status.success() { Ok(()) } else { Err(text(&out.stderr)) }
-    });
+    until_ok("c is removed", TIMEOUT, || local.flip(0, &["server", "remove", "c"]).result());
     local.until_all(2, TIMEOUT, |status| status.healthy() && status.members.len() == 2);
 
     local.signal(2, Signal::CONT).unwrap();
@@ -424,8 +395,7 @@ fn a_server_that_was_removed_while_it_was_away_holds_nothing_when_it_is_back() {
     }
 
     until_ok("c is added", TIMEOUT, || {
-        let out = ask(&local, 0, &["server", "add", "c", &address, "--systems", "items"]);
-        if out.status.success() { Ok(()) } else { Err(text(&out.stderr)) }
+        local.flip(0, &["server", "add", "c", &address, "--systems", "items"]).result()
     });
     everywhere(&local, |status| {
         status.healthy() && status.members.len() == 3 && active(status, "z") == ["c"]
@@ -441,10 +411,9 @@ fn a_cluster_without_state_dirs_comes_back_from_its_export() {
         [home] if home == "c" => "b",
         _ => "c",
     };
-    let out = ask(&local, 0, &["move", "x", to]);
-    assert!(out.status.success(), "{}", text(&out.stderr));
+    local.flip(0, &["move", "x", to]).ok();
     let file = local.config();
-    let export = || text(&ask(&local, 0, &["export", "--config", file.to_str().unwrap()]).stdout);
+    let export = || local.flip(0, &["export", "--config", file.to_str().unwrap()]).stdout;
     let backup = export();
     assert!(backup.contains(&format!("\"prefer\": \"{to}\"")), "{backup}");
     for n in 0..3 {
@@ -464,9 +433,8 @@ fn the_running_config_becomes_a_file_and_a_reload_is_told_in_advance() {
     done(&local, 0, &["item", "set", "items", "x", "isolated=take"]);
     let file = local.config();
     let path = file.to_str().unwrap();
-    let out = ask(&local, 0, &["export", "--config", path]);
-    assert_eq!(out.status.code(), Some(0), "{}", text(&out.stderr));
-    let mut config: Value = serde_json::from_slice(&out.stdout).unwrap();
+    let out = local.flip(0, &["export", "--config", path]).ok();
+    let mut config: Value = out.json();
     let items = &config["cluster"]["system"]["items"]["data"];
     assert_eq!(
         (&config["version"], items),
@@ -474,16 +442,16 @@ fn the_running_config_becomes_a_file_and_a_reload_is_told_in_advance() {
     );
 
     std::fs::write(&file, config.to_string()).unwrap();
-    let dry = || text(&ask(&local, 0, &["reload", "--dry-run"]).stdout);
+    let dry = || local.flip(0, &["reload", "--dry-run"]).stdout;
     assert_eq!(dry(), "flip reload would change nothing: the file matches the running config\n");
     config["cluster"]["system"]["items"]["data"] = json!(["x", "z"]);
     std::fs::write(&file, config.to_string()).unwrap();
     let told = "would, on all servers, remove item items/y; revert runtime edits of item items/x\n";
     assert_eq!(dry(), format!("flip reload {told}"));
-    let check = text(&ask(&local, 0, &["check", "--config", path]).stdout);
+    let check = local.flip(0, &["check", "--config", path]).stdout;
     assert!(check.ends_with(&format!("`flip reload` {told}")), "{check}");
     assert_eq!(now(&local, 0).items.len(), 3, "nothing has changed yet");
-    assert_eq!(ask(&local, 0, &["reload"]).status.code(), Some(0));
+    local.flip(0, &["reload"]).ok();
     everywhere(&local, |status| {
         let names: Vec<_> = status.items.iter().filter(|item| !item.retired).map(|item| &item.item).collect();
         names == ["x", "z"]
@@ -503,11 +471,8 @@ fn a_file_that_would_undo_a_change_elsewhere_names_it_first() {
         config["cluster"]["system"]["items"]["data"] = json!(items);
         std::fs::write(&path, config.to_string()).unwrap();
     };
-    let reload = |local: &Local, n: usize, more: &[&str]| {
-        let out = ask(local, n, &[&["reload"], more].concat());
-        assert_eq!(out.status.code(), Some(0), "{}", text(&out.stderr));
-        text(&out.stdout)
-    };
+    let reload =
+        |local: &Local, n: usize, more: &[&str]| local.flip(n, &[&["reload"], more].concat()).ok().stdout;
     write(1, &["x", "y", "one"]);
     reload(&local, 0, &[]);
     everywhere(&local, |status| status.healthy() && active(status, "one").len() == 1);
@@ -525,7 +490,7 @@ fn a_file_that_would_undo_a_change_elsewhere_names_it_first() {
     });
     write(2, &["x", "y", "two"]);
     assert_eq!(reload(&local, 1, &["--dry-run"]), format!("flip reload {would}\n"));
-    let check = text(&ask(&local, 1, &["check", "--config", path.to_str().unwrap()]).stdout);
+    let check = local.flip(1, &["check", "--config", path.to_str().unwrap()]).stdout;
     assert!(check.ends_with(&format!("`flip reload` {would}\n")), "{check}");
     let said = reload(&local, 1, &[]);
     assert!(said.ends_with("now applies to the whole cluster; removed: item items/one\n"), "{said}");
@@ -610,13 +575,11 @@ fn a_program_that_is_new_under_notify_is_told_where_each_item_is() {
 #[test]
 #[ignore = "system"]
 fn a_key_with_dots_is_a_path_unless_a_name_has_them() {
-    let mut local = Local::prepare(flip(), 1, 0, &["x"], Map::new()).unwrap();
-    local.start(0).unwrap();
-    local.until_all(1, TIMEOUT, Status::healthy);
-    let run = |line: &str| ask(&local, 0, &line.split(' ').collect::<Vec<_>>());
+    let local = healthy(1, 0, &["x"], Map::new());
+    let run = |line: &str| local.flip(0, &line.split(' ').collect::<Vec<_>>());
     let exported = |pointer: &str| {
-        let out = ask(&local, 0, &["export", "--config", local.config().to_str().unwrap()]);
-        flip_core::config::to_json(&text(&out.stdout)).unwrap().pointer(pointer).cloned()
+        let out = local.flip(0, &["export", "--config", local.config().to_str().unwrap()]);
+        flip_core::config::to_json(&out.stdout).unwrap().pointer(pointer).cloned()
     };
 
     for (command, pointer) in [
@@ -634,8 +597,7 @@ fn a_key_with_dots_is_a_path_unless_a_name_has_them() {
             ("config.log.level=2 config.dns=null", json!({"log.level": 2})),
             ("config.log.level=null config.ports=[1]", json!({"ports": [1]})),
         ] {
-            let out = run(&format!("{command} {settings}"));
-            assert!(out.status.success(), "{command} {settings}: {out:?}");
+            run(&format!("{command} {settings}")).ok();
             assert_eq!(exported(pointer), Some(expected), "{command} {settings}");
         }
 
@@ -644,15 +606,10 @@ fn a_key_with_dots_is_a_path_unless_a_name_has_them() {
             ("config.dns.=1", "a name is missing"),
             ("config=null config.a=1", "use two commands"),
         ] {
-            let out = run(&format!("{command} {settings}"));
-            assert!(
-                !out.status.success() && text(&out.stderr).contains(why),
-                "{command} {settings}: {out:?}"
-            );
+            run(&format!("{command} {settings}")).fails().warns(why);
         }
     }
 
-    let out = run("system add more --handler memory config.dns.token=new");
-    assert!(out.status.success(), "{out:?}");
+    run("system add more --handler memory config.dns.token=new").ok();
     assert_eq!(exported("/cluster/system/more/config"), Some(json!({"dns": {"token": "new"}})));
 }

@@ -6,7 +6,8 @@ use flip_core::status::Status;
 use flip_tests::local::{Local, free_port, name};
 use serde_json::{Map, Value, json};
 
-use crate::support::{TIMEOUT, flip};
+use crate::support::run::Daemons;
+use crate::support::{TIMEOUT, flip, healthy};
 
 /// Three daemons, each with a copy of the file.
 struct Servers {
@@ -46,10 +47,7 @@ impl Servers {
 
     /// Runs a command, which must end with `code`. Returns its output.
     fn flip(&self, n: usize, words: &[&str], code: i32) -> String {
-        let out = self.local.command_about(n, words).output().unwrap();
-        let text = String::from_utf8([out.stdout, out.stderr].concat()).unwrap();
-        assert_eq!(out.status.code(), Some(code), "{words:?}: {text}");
-        text
+        self.local.flip(n, words).exits(code).text()
     }
 
     fn await_items(&self, items: &[&str]) {
@@ -157,8 +155,8 @@ fn a_server_that_starts_with_an_export_gets_its_promised_vote() {
     std::fs::remove_dir_all(servers.local.state_dir().join("c")).unwrap();
 
     servers.flip(0, &["server", "add", "c", &format!("127.0.0.1:{}", free_port())], 0);
-    let export = servers.local.command_about(0, &["export"]).output().unwrap();
-    let mut file: Value = serde_json::from_slice(&export.stdout).unwrap();
+    let export = servers.local.flip(0, &["export"]);
+    let mut file: Value = export.json();
     assert_eq!(file.get("voters"), None);
 
     // The new item shows when the file has been merged.
@@ -173,16 +171,12 @@ fn a_server_that_starts_with_an_export_gets_its_promised_vote() {
 #[ignore = "system"]
 fn a_pair_with_a_quorum_of_one_takes_a_reload_while_the_peer_is_down() {
     let extra = Map::from_iter([("edition".to_owned(), json!(2028)), ("quorum".to_owned(), json!(1))]);
-    let mut local = Local::prepare(flip(), 2, 0, &["x"], extra).unwrap();
-    (0..2).for_each(|n| local.start(n).unwrap());
-    local.until_all(2, TIMEOUT, Status::healthy);
+    let mut local = healthy(2, 0, &["x"], extra);
     local.kill(1).unwrap();
 
     let file = std::fs::read_to_string(local.config()).unwrap();
     std::fs::write(local.config(), file.replace(r#""x""#, r#""x", "y""#)).unwrap();
-    let reload = local.command_about(0, &["reload"]).output().unwrap();
-    let said = String::from_utf8_lossy(&reload.stdout);
-    assert!(reload.status.success() && said.contains("warning: until b"), "{reload:?}");
+    local.flip(0, &["reload"]).ok().prints("warning: until b");
 }
 
 #[test]

@@ -3,21 +3,18 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
-use std::time::Duration;
+use std::process::Command;
 
 use flip_core::status::Status;
 use flip_tests::local::{KEY, Local, free_port, name};
 use flip_tests::until::until;
 use serde_json::{Map, Value, json};
 
-use crate::support::flip;
-
-const TIMEOUT: Duration = Duration::from_secs(120);
+use crate::support::run::{Daemons, Run};
+use crate::support::{TIMEOUT, started};
 
 fn three() -> Local {
-    let mut local = Local::prepare(flip(), 3, 0, &["x", "y"], Map::new()).unwrap();
-    (0..3).for_each(|n| local.start(n).unwrap());
+    let local = started(3, 0, &["x", "y"], Map::new());
     everywhere(&local, 3, |status| status.healthy() && status.catalog.as_ref().is_some_and(|c| c.complete));
     local
 }
@@ -52,17 +49,11 @@ fn refused(local: &Local, file: &Path, words: &[&str]) -> String {
     let mut command: Command = local.command();
     // With a state dir of its own, as on another host.
     command.arg("--config").arg(file).arg("--state-dir").arg(local.state_dir().join("other")).args(words);
-    let Output { status, stderr, .. } = command.stdout(Stdio::null()).output().unwrap();
-    let said = String::from_utf8(stderr).unwrap();
-    assert_eq!(status.code(), Some(1), "{said}");
-    said
+    command.run().exits(1).stderr
 }
 
 pub(super) fn ask(local: &Local, n: usize, words: &[&str]) -> String {
-    let out = local.command_about(n, words).output().unwrap();
-    let said = String::from_utf8([out.stdout, out.stderr].concat()).unwrap();
-    assert!(out.status.success(), "{words:?}: {said}");
-    said
+    local.flip(n, words).ok().text()
 }
 
 /// Returns whether this number of servers is up, and each item is in its place.
@@ -77,11 +68,7 @@ fn two_servers_join_at_once_and_are_like_the_others_from_then_on() {
     let d = file(&local, "d", json!({ "votes": true }));
     let e = file(&local, "e", json!({ "votes": true, "log_level": "debug" }));
     let mut check = local.command();
-    let check = check.arg("check").arg("--config").arg(&d).output().unwrap();
-    assert!(
-        check.status.success() && String::from_utf8_lossy(&check.stdout).contains("fine for server d"),
-        "{check:?}"
-    );
+    check.arg("check").arg("--config").arg(&d).run().ok().prints("fine for server d");
 
     // They join through different members, and one of the addresses for `e` is not in use.
     let (by_a, by_b) = (member(&local, 0), member(&local, 1));
@@ -116,8 +103,7 @@ fn two_servers_join_at_once_and_are_like_the_others_from_then_on() {
     // The server's own file has the settings that concern it alone.
     let text = std::fs::read_to_string(&e).unwrap();
     std::fs::write(&e, text.replace("debug", "loud")).unwrap();
-    let out = local.command_about(4, &["reload"]).output().unwrap();
-    assert!(String::from_utf8_lossy(&out.stderr).contains("loud"), "{out:?}");
+    local.flip(4, &["reload"]).warns("loud");
     std::fs::write(&e, text.replace("debug", "info")).unwrap();
     let said = ask(&local, 4, &["reload"]);
     assert!(said.contains("contains only local settings; restart the daemon to apply: log_level"), "{said}");

@@ -5,7 +5,7 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Instant;
 
 use flip_core::status::Status;
@@ -14,6 +14,7 @@ use flip_tests::lab::{Lab, Who, host_ip, vip};
 use flip_tests::until::{until, until_logged};
 use serde_json::{Value, json};
 
+use crate::support::run::{Daemons, Run};
 use crate::support::{TIMEOUT, flip};
 
 /// The files of the resolvers, one set for each host.
@@ -85,11 +86,7 @@ fn state(cluster: &Cluster, host: usize, file: &str) -> PathBuf {
 }
 
 fn export(cluster: &Cluster) -> Value {
-    let mut command = Command::new(flip());
-    command.arg("export").arg("--config").arg(cluster.config_path()).arg("--socket").arg(cluster.socket(0));
-    let out = command.output().unwrap();
-    assert!(out.status.success(), "{out:?}");
-    serde_json::from_slice(&out.stdout).unwrap()
+    cluster.flip(0, &["export", "--config", cluster.config_path().to_str().unwrap()]).ok().json()
 }
 
 /// A machine is rebuilt with another address while the cluster runs, and knows nobody. The others
@@ -225,8 +222,8 @@ fn flip_check_says_what_each_name_resolves_to() {
     let [one, loopback] = [host_ip(Who::Host(1)), Ipv4Addr::new(127, 0, 1, 1)];
     resolvers.write(0, &[(1, one), (2, loopback), (3, item)]);
     let mut command = lab.command(Who::Host(0), resolvers.program().to_str().unwrap()).unwrap();
-    let out = command.args(["check", "--id", "h0", "--config"]).arg(&file).output().unwrap();
-    let (said, warned) = (String::from_utf8(out.stdout).unwrap(), String::from_utf8(out.stderr).unwrap());
+    let out = command.args(["check", "--id", "h0", "--config"]).arg(&file).run();
+    let (said, warned) = (out.stdout, out.stderr);
     assert!(said.contains("h1.example.net resolves to server h1 at 10.77.0.2\n"), "{said}");
     assert!(!warned.contains("h0.example.net resolves"), "the own name may resolve to 127.0.1.1: {warned}");
     for expected in [

@@ -15,6 +15,7 @@ use flip_tests::until::until_ok;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use crate::support::run::Run;
 use crate::support::{TIMEOUT, flip};
 
 const HOSTS: usize = 3;
@@ -54,10 +55,9 @@ fn start_one_of(members: usize, lab: &Lab, folder: &Path, n: usize, version_2: b
 fn curl(lab: &Lab, n: usize, path: &str, args: &[&str]) -> Result<Value, String> {
     let mut command = lab.command(Who::Host(n), "curl").unwrap();
     command.args(["--silent", "--show-error", "--max-time", "5"]).args(args).arg(member(n) + path);
-    let done = command.output().unwrap();
-    let text = String::from_utf8_lossy(&done.stdout).into_owned();
-    let answer: Value = serde_json::from_str(&text)
-        .map_err(|_| format!("{text}{}", String::from_utf8_lossy(&done.stderr)))?;
+    let done = command.run();
+    let text = done.stdout;
+    let answer: Value = serde_json::from_str(&text).map_err(|_| format!("{text}{}", done.stderr))?;
     if answer.get("error").is_some() { Err(text) } else { Ok(answer) }
 }
 

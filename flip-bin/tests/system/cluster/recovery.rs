@@ -15,7 +15,8 @@ use flip_tests::sites::Sites;
 use flip_tests::until::until;
 use serde_json::json;
 
-use crate::support::{FLIP, TIMEOUT, flip, text};
+use crate::support::run::Run;
+use crate::support::{FLIP, TIMEOUT, flip};
 
 /// The names and addresses of the page, and those of the lab.
 const LAB_NAMES: [(&str, &str); 8] = [
@@ -62,9 +63,8 @@ fn state_dir(cluster: &Cluster, n: usize) -> PathBuf {
 fn try_typing(cluster: &Cluster, line: &str) -> (bool, String) {
     let script = format!(r#"exec 2>&1; flip() {{ "$FLIP" "$@" --id h0 --socket "$SOCKET"; }}; {line}"#);
     let mut sh = cluster.lab().command(Who::Host(0), "sh").unwrap();
-    let output =
-        sh.args(["-c", &script]).env("FLIP", FLIP).env("SOCKET", cluster.socket(0)).output().unwrap();
-    (output.status.success(), text(&output.stdout))
+    let output = sh.args(["-c", &script]).env("FLIP", FLIP).env("SOCKET", cluster.socket(0)).run();
+    (output.is_ok(), output.stdout)
 }
 
 /// Types a line that has to succeed, and returns its output.

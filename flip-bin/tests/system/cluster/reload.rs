@@ -7,6 +7,7 @@ use flip_tests::until::until;
 use rustix::process::Signal;
 use serde_json::{Map, Value, json};
 
+use crate::support::run::{Daemons, Outcome};
 use crate::support::{self, TIMEOUT};
 
 fn wait(what: &str, wanted: impl Fn() -> bool) {
@@ -67,9 +68,8 @@ impl One {
     }
 
     /// Runs a command. Returns the exit code and the output.
-    fn flip(&self, command: &str) -> (Option<i32>, String) {
-        let out = self.local.command_about(0, &[command]).output().unwrap();
-        (out.status.code(), String::from_utf8([out.stdout, out.stderr].concat()).unwrap())
+    fn flip(&self, command: &str) -> Outcome {
+        self.local.flip(0, &[command])
     }
 }
 
@@ -90,18 +90,17 @@ fn scripts_are_read_again_all_or_none() {
     one.job("2");
     one.plugin("2");
     let done = "2 of 2 scripts changed: job, watch; plugins restarted: watch; the config did not change\n";
-    assert_eq!(one.flip("reload"), (Some(0), done.to_owned()));
+    assert_eq!(one.flip("reload").ok().text(), done);
     assert_eq!(one.notes("plugin"), "start 1\nstop 1\nstart 2\n");
     one.write("go", "");
     watch.until(TIMEOUT, state(ItemState::Active)).unwrap();
     assert_eq!(one.notes("notes"), "alive 1\n");
-    assert_eq!(one.flip("reload"), (Some(0), "no script changed; the config did not change\n".to_owned()));
+    assert_eq!(one.flip("reload").ok().text(), "no script changed; the config did not change\n");
 
     // If one script does not compile, all stay as they are, even the good ones.
     one.plugin("3");
     one.write("job.lua", "return {\n alive = function( }");
-    let (code, said) = one.flip("reload");
-    assert_eq!(code, Some(1), "{said}");
+    let said = one.flip("reload").exits(1).text();
     assert!(said.starts_with("error: nothing was changed: ") && said.contains("job.lua:2: "), "{said}");
     wait("the log names it", || {
         let log = one.local.log(0);
@@ -110,13 +109,11 @@ fn scripts_are_read_again_all_or_none() {
     // The same holds for a script without a function that the config needs, and for a plugin that
     // fails while it is loaded.
     one.write("job.lua", "return { alive = print }");
-    let (code, said) = one.flip("reload");
-    assert!(code == Some(1) && said.contains("has no function `down`"), "{said}");
+    one.flip("reload").exits(1).says("has no function `down`");
     assert_eq!(one.notes("plugin"), "start 1\nstop 1\nstart 2\n");
     one.job("3");
     one.write("watch.lua", "local a = 1\nerror('it is broken')");
-    let (code, said) = one.flip("reload");
-    assert!(code == Some(1) && said.contains("watch.lua:2: it is broken"), "{said}");
+    one.flip("reload").exits(1).says("watch.lua:2: it is broken");
     wait("the plugin runs again", || one.notes("plugin") == "start 1\nstop 1\nstart 2\nstop 2\nstart 2\n");
     std::fs::remove_file(one.dir.path().join("well")).unwrap();
     wait("the version that was read last", || one.notes("notes") == "alive 1\ndown 2\n");
@@ -138,7 +135,7 @@ fn scripts_are_read_again_all_or_none() {
     std::fs::write(one.local.config(), config.to_string()).unwrap();
     let said = "no script changed; the config file applies to this server only, because its version is still \
                 0; increase `version` to apply the file to all servers\n";
-    assert_eq!(one.flip("reload"), (Some(0), said.to_owned()));
+    assert_eq!(one.flip("reload").ok().text(), said);
     wait("the log says that too", || {
         one.local.log(0).contains("the config file applies to this server only")
     });
@@ -146,18 +143,17 @@ fn scripts_are_read_again_all_or_none() {
     one.local.watch(0).unwrap().until(TIMEOUT, has(2)).unwrap();
     config["cluster"]["system"]["items"]["data"] = json!(["x", "y", 5]);
     std::fs::write(one.local.config(), config.to_string()).unwrap();
-    let (code, said) = one.flip("reload");
-    assert!(code == Some(1) && said.contains("found the number 5"), "{said}");
+    one.flip("reload").exits(1).says("found the number 5");
     one.local.watch(0).unwrap().until(TIMEOUT, has(2)).unwrap();
     config["cluster"]["system"]["items"]["data"] = json!(["x"]);
     std::fs::write(one.local.config(), config.to_string()).unwrap();
-    assert_eq!(one.flip("reload").0, Some(0));
+    one.flip("reload").ok();
     one.local.watch(0).unwrap().until(TIMEOUT, has(1)).unwrap();
 
     one.local.signal(0, Signal::TERM).unwrap();
     assert!(one.local.wait(0).unwrap().success());
     assert!(one.notes("plugin").ends_with("down 4\nstop 4\n"), "{}", one.notes("plugin"));
-    assert_eq!(one.flip("reload").0, Some(2), "there is no daemon");
+    assert_eq!(one.flip("reload").code, Some(2), "there is no daemon");
 }
 
 /// Fault 41 of the matrix: each signal has the result of its own reload or of a later one, and the
@@ -176,7 +172,7 @@ fn a_storm_of_signals_ends_with_what_was_written_last() {
             one.local.signal(0, Signal::HUP).unwrap();
         }
     }
-    wait("all is read", || one.flip("reload").1.starts_with("no script changed"));
+    wait("all is read", || one.flip("reload").stdout.starts_with("no script changed"));
     std::fs::remove_file(one.dir.path().join("well")).unwrap();
     wait("the last one runs", || one.notes("notes").ends_with("down 60\n"));
     one.write("well", "");
@@ -188,28 +184,23 @@ fn a_storm_of_signals_ends_with_what_was_written_last() {
 #[ignore = "system"]
 fn the_first_scripts_come_while_the_daemon_runs() {
     let mut local = Local::prepare(support::flip(), 1, 0, &["x"], Map::new()).unwrap();
-    let flip = |local: &Local, args: &[&str]| {
-        let out = local.command_about(0, args).output().unwrap();
-        (out.status.code(), String::from_utf8([out.stdout, out.stderr].concat()).unwrap())
-    };
+    let flip = |local: &Local, args: &[&str]| local.flip(0, args);
     local.start(0).unwrap();
     local.watch(0).unwrap().until(TIMEOUT, Status::healthy).unwrap();
     local.signal(0, Signal::HUP).unwrap();
     wait("the log says so", || local.log(0).contains("the config did not change"));
     let add = ["system", "add", "jobs", "--handler", "job"];
-    let (code, said) = flip(&local, &add);
-    assert!(code == Some(1) && said.contains("\"job\""), "{said}");
+    flip(&local, &add).exits(1).says("\"job\"");
 
     let scripts = local.config().parent().unwrap().join("scripts");
     std::fs::create_dir_all(&scripts).unwrap();
     std::fs::write(scripts.join("job.lua"), "return { alive = print, down = print }").unwrap();
-    let (code, said) = flip(&local, &["reload"]);
-    assert!(code == Some(0) && said.starts_with("1 of 1 scripts changed: job; "), "{said}");
+    let said = flip(&local, &["reload"]).ok().text();
+    assert!(said.starts_with("1 of 1 scripts changed: job; "), "{said}");
     let steps: [&[&str]; 3] =
         [&add, &["server", "set", "a", r#"systems=["items", "jobs"]"#], &["item", "add", "jobs", "y"]];
     for args in steps {
-        let (code, said) = flip(&local, args);
-        assert_eq!(code, Some(0), "{args:?}: {said}");
+        flip(&local, args).ok();
     }
     let runs = |status: &Status| status.items.len() == 2 && status.healthy();
     local.watch(0).unwrap().until(TIMEOUT, runs).unwrap();
@@ -222,8 +213,7 @@ fn the_first_scripts_come_while_the_daemon_runs() {
 
     // A script that the cluster needs cannot be removed.
     std::fs::rename(scripts.join("job.lua"), scripts.join("other.lua")).unwrap();
-    let (code, said) = flip(&local, &["reload"]);
-    assert!(code == Some(1) && said.contains("nothing was changed") && said.contains("\"job\""), "{said}");
+    flip(&local, &["reload"]).exits(1).says("nothing was changed").says("\"job\"");
     std::fs::rename(scripts.join("other.lua"), scripts.join("job.lua")).unwrap();
 
     // The next start reads the script, although the config file does not name it.

@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use flip_tests::cluster::{Cluster, ClusterSpec};
-use flip_tests::local::Local;
 use flip_tests::until::until;
 use serde_json::Map;
 
-use crate::support::flip;
+use crate::support::run::Daemons;
+use crate::support::{flip, started};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// How long wake-ups are counted.
@@ -47,14 +47,13 @@ fn holders_standbys_and_arbiters_wake_at_most_twice_as_often_as_their_pings_need
 #[test]
 #[ignore = "system"]
 fn a_watcher_gets_no_status_while_nothing_changes() {
-    let mut local = Local::prepare(flip(), 3, 0, &["x", "y"], Map::new()).unwrap();
-    (0..3).for_each(|n| local.start(n).unwrap());
+    let local = started(3, 0, &["x", "y"], Map::new());
     let watching = local.watch(0).unwrap();
     watching.until(TIMEOUT, |status| status.healthy() && status.live == 3).unwrap();
 
     let is_quiet = || watching.until(SPAN, |_| true).is_err();
     assert!((0..100).any(|_| is_quiet()), "the status is repeated");
 
-    assert!(local.command_about(0, &["item", "add", "items", "z"]).output().unwrap().status.success());
+    local.flip(0, &["item", "add", "items", "z"]).ok();
     watching.until(TIMEOUT, |status| status.items.len() == 3).unwrap();
 }

@@ -8,27 +8,18 @@ use flip_tests::local::Local;
 use flip_tests::until::{until, until_logged, until_ok};
 use serde_json::Map;
 
-use crate::support::{self, TIMEOUT};
+use crate::support::run::Daemons;
+use crate::support::{self, TIMEOUT, healthy};
 
 fn servers(count: usize) -> Local {
-    let mut local = Local::prepare(support::flip(), count, 0, &["x"], Map::new()).unwrap();
-    (0..count).for_each(|n| local.start(n).unwrap());
-    local.until_all(count, TIMEOUT, Status::healthy);
-    local
-}
-
-/// Returns the exit code and the output of a command for one daemon.
-fn ask(local: &Local, n: usize, words: &[&str]) -> (Option<i32>, String) {
-    let out = local.command_about(n, words).output().unwrap();
-    (out.status.code(), String::from_utf8([out.stdout, out.stderr].concat()).unwrap())
+    healthy(count, 0, &["x"], Map::new())
 }
 
 #[test]
 #[ignore = "system"]
 fn a_slip_in_its_own_address_keeps_no_server_from_running() {
     let mut local = servers(1);
-    let (code, said) = ask(&local, 0, &["server", "set", "a", "ip=192.0.2.7"]);
-    assert_eq!(code, Some(0), "{said}");
+    local.flip(0, &["server", "set", "a", "ip=192.0.2.7"]).ok();
     local.kill(0).unwrap();
     local.start(0).unwrap();
     local.until_all(1, TIMEOUT, Status::healthy);
@@ -57,26 +48,21 @@ fn a_server_says_that_its_host_does_not_have_its_address() {
 #[ignore = "system"]
 fn a_server_that_was_removed_enters_when_it_is_added_again() {
     let mut local = servers(3);
-    let (code, said) = ask(&local, 0, &["server", "remove", "c", "--force"]);
-    assert_eq!(code, Some(0), "{said}");
+    local.flip(0, &["server", "remove", "c", "--force"]).ok();
     assert_eq!(local.wait(2).unwrap().code(), Some(0), "{}", local.log(2));
     local.start(2).unwrap();
     let mut hint = String::new();
     until_ok("c says what it waits for", TIMEOUT, || {
-        let (_, said) = ask(&local, 2, &["status", "--json"]);
+        let said = local.flip(2, &["status", "--json"]).stdout;
         let status: Status = serde_json::from_str(&said).map_err(|_| said)?;
         hint = status.hints.concat();
         if hint.is_empty() { Err("no hint".to_owned()) } else { Ok(()) }
     });
     assert!(hint.starts_with("server c was removed from the cluster"), "{hint}");
-    let (code, said) = ask(&local, 2, &["drain"]);
-    assert!(code == Some(1) && said.contains("this server is not a cluster member yet"), "{said}");
+    local.flip(2, &["drain"]).exits(1).says("this server is not a cluster member yet");
     let command = hint.split('`').nth(1).unwrap().strip_prefix("flip ").unwrap().to_owned();
     // Voters that have just started agree to no change of the voters.
-    until_ok("c is added", TIMEOUT, || match ask(&local, 0, &command.split(' ').collect::<Vec<_>>()) {
-        (Some(0), _) => Ok(()),
-        (_, said) => Err(format!("{command}: {said}")),
-    });
+    until_ok("c is added", TIMEOUT, || local.flip(0, &command.split(' ').collect::<Vec<_>>()).result());
     local.until_all(2, TIMEOUT, |status| status.healthy() && status.members.len() == 3);
     local.until_all(3, TIMEOUT, Status::healthy);
 }
@@ -90,15 +76,14 @@ fn the_last_server_goes_on_alone_by_its_own_hint() {
         (0..count).for_each(|n| local.kill(n).unwrap());
         local.start(0).unwrap();
         until_ok("it says how to go on", TIMEOUT, || {
-            let (_, said) = ask(&local, 0, &["status", "--json"]);
+            let said = local.flip(0, &["status", "--json"]).text();
             let status: Status = serde_json::from_str(&said).map_err(|_| said)?;
             let mut steps = status.hint_details.iter().flat_map(|hint| &hint.steps);
             let is_said = steps.any(|step| step.command.as_deref() == Some(expected));
             if is_said { Ok(()) } else { Err(status.hints.join("\n")) }
         });
         let words: Vec<_> = expected.split(' ').skip(1).collect();
-        let (code, said) = ask(&local, 0, &words);
-        assert_eq!(code, Some(0), "{said}");
+        local.flip(0, &words).ok();
         local.until_all(1, TIMEOUT, |status| status.healthy() && status.items[0].holders.len() == 1);
     }
 }

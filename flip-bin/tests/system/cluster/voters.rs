@@ -1,7 +1,6 @@
 //! Changes of the voter set by agreement, with `drop` items on real daemons on loopback.
 
 use std::net::TcpListener;
-use std::time::Duration;
 
 use flip_core::event::ItemState;
 use flip_core::status::Status;
@@ -9,9 +8,8 @@ use flip_tests::local::{Local, name};
 use serde_json::{Map, Value, json};
 
 use super::join::{ask, file, member};
-use crate::support::flip;
-
-const TIMEOUT: Duration = Duration::from_secs(120);
+use crate::support::run::Daemons;
+use crate::support::{TIMEOUT, flip, healthy};
 
 /// Starts three founders with two `drop` items.
 fn founders() -> Local {
@@ -25,10 +23,7 @@ pub(super) fn founders_with(more: &[(&str, Value)]) -> Local {
     let settings = [("profile", json!("balanced")), ("cluster", json!({ "system": { "items": system } }))];
     let settings =
         Map::from_iter(settings.iter().chain(more).map(|(key, value)| ((*key).to_owned(), value.clone())));
-    let mut local = Local::prepare(flip(), 3, 0, &[], settings).unwrap();
-    (0..3).for_each(|n| local.start(n).unwrap());
-    local.until_all(3, TIMEOUT, Status::healthy);
-    local
+    healthy(3, 0, &[], settings)
 }
 
 pub(super) fn voters(status: &Status) -> String {
@@ -130,7 +125,7 @@ fn a_voter_without_its_disk_grants_nothing_until_the_others_accept_it() {
     lose_disk(&mut local, 1);
     until(&local, 0, |status| status.hints.concat().contains("empty state dir"));
     // The edit is in effect even if b acknowledges it too late.
-    local.command_about(0, &["server", "remove", "c", "--force"]).output().unwrap();
+    local.flip(0, &["server", "remove", "c", "--force"]);
     local.until_all(2, TIMEOUT, |status| status.healthy() && voters(status) == "ab");
 }
 
@@ -144,9 +139,7 @@ fn a_force_names_the_silent_seeds_and_works_without_them() {
     (1..3).for_each(|n| local.kill(n).unwrap());
     until(&local, 0, |status| status.hints.concat().contains("flip server remove b c --force"));
 
-    let refused = local.command_about(0, &["server", "remove", "b", "c", "--force"]).output().unwrap();
-    let said = String::from_utf8_lossy(&refused.stderr);
-    assert!(!refused.status.success() && said.contains(&seed) && said.contains("--without-seeds"), "{said}");
+    local.flip(0, &["server", "remove", "b", "c", "--force"]).fails().warns(&seed).warns("--without-seeds");
     assert_eq!(voters(&until(&local, 0, |_| true)), "abc");
 
     ask(&local, 0, &["server", "remove", "b", "c", "--force", "--without-seeds"]);

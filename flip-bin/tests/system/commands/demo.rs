@@ -9,6 +9,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
+use crate::support::run::Run;
 use crate::support::{FLIP, flip};
 
 const NOBODY: u32 = 65534;
@@ -35,9 +36,9 @@ fn without_root(program: &Path) -> Command {
 
 /// Runs a demo, which must succeed and fit one screen with a prompt before and after it.
 fn demo(command: &mut Command) -> String {
-    let out = command.args(["demo", "--profile", "balanced"]).output().unwrap();
-    let text = String::from_utf8([out.stdout, out.stderr].concat()).unwrap();
-    assert!(out.status.success() && text.ends_with("Everything is cleaned up.\n"), "{text}");
+    let out = command.args(["demo", "--profile", "balanced"]).run();
+    let text = out.text();
+    assert!(out.is_ok() && text.ends_with("Everything is cleaned up.\n"), "{text}");
     assert!(text.lines().map(|line| line.len().div_ceil(80).max(1)).sum::<usize>() <= 22, "{text}");
     text
 }
@@ -123,9 +124,9 @@ impl Machine {
         let dir = self.0.path();
         let mut command = without_root(&dir.join(script));
         command.env_clear().env("PATH", dir).env("HOME", dir).env("SSL_CERT_FILE", dir.join("text"));
-        let out = command.output().unwrap();
-        let text = String::from_utf8([out.stderr, out.stdout].concat()).unwrap();
-        (out.status.success(), text, fs::read_to_string(dir.join("calls")).unwrap())
+        let out = command.run();
+        let text = out.stderr.clone() + &out.stdout;
+        (out.is_ok(), text, fs::read_to_string(dir.join("calls")).unwrap())
     }
 }
 

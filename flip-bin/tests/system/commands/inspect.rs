@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::mpsc::channel;
 use std::time::Instant;
 
@@ -14,31 +14,19 @@ use flip_core::why::{ItemExplanation, MoveKind, PlacementReason};
 use flip_tests::local::{Local, name};
 use serde_json::{Map, Value};
 
-use crate::support::{TIMEOUT, flip, text};
+use crate::support::run::{Daemons, Run};
+use crate::support::{TIMEOUT, healthy};
 
 const ITEMS: [&str; 7] = ["i0", "i1", "i2", "i3", "i4", "i5", "i6"];
 
 /// Starts five daemons, and waits until all are up and each item is in its place.
 fn five() -> Local {
-    let mut local = Local::prepare(flip(), 5, 0, &ITEMS, Map::new()).unwrap();
-    for n in 0..5 {
-        local.start(n).unwrap();
-    }
-    for n in 0..5 {
-        local.watch(n).unwrap().until(TIMEOUT, Status::healthy).unwrap();
-    }
-    local
-}
-
-fn ask(local: &Local, n: usize, words: &[&str]) -> Output {
-    local.command_about(n, words).output().unwrap()
+    healthy(5, 0, &ITEMS, Map::new())
 }
 
 /// Runs a command that has to succeed, and returns its output.
 fn said(local: &Local, n: usize, words: &[&str]) -> String {
-    let out = ask(local, n, words);
-    assert_eq!(out.status.code(), Some(0), "{words:?}: {}", text(&out.stderr));
-    text(&out.stdout)
+    local.flip(n, words).ok().stdout
 }
 
 fn json<T: serde::de::DeserializeOwned>(local: &Local, n: usize, words: &[&str]) -> T {
@@ -118,8 +106,8 @@ fn lists_reasons_plans_events_and_metrics_for_people_and_programs() {
     ] {
         assert!(why.contains(line), "{line}\n{why}");
     }
-    let out = ask(&local, 0, &["why", "nope"]);
-    assert_eq!((out.status.code(), text(&out.stderr).lines().count()), (Some(1), 1), "{}", text(&out.stderr));
+    let out = local.flip(0, &["why", "nope"]);
+    assert_eq!((out.code, out.stderr.lines().count()), (Some(1), 1), "{}", out.stderr);
 
     // Plans: one of several questions together, and one that leaves an item without a holder.
     let table = said(&local, 0, &["plan", "--down", "b", "--drain", "c", "--add", "items/new"]);
@@ -127,15 +115,13 @@ fn lists_reasons_plans_events_and_metrics_for_people_and_programs() {
         table.starts_with("SYSTEM  ITEM  FROM  TO\n") && table.contains("items   new   -     "),
         "{table}"
     );
-    let out = ask(&local, 0, &["plan", "--down", "a", "--down", "b", "--down", "c"]);
-    assert_eq!(out.status.code(), Some(3), "{}", text(&out.stdout));
-    let told = text(&out.stdout);
-    assert!(
-        told.contains("no server would hold: items/i0") && told.contains("of 3 required voters are up"),
-        "{told}"
-    );
-    assert_eq!(ask(&local, 0, &["plan", "--down", "z"]).status.code(), Some(1));
-    assert_eq!(ask(&local, 0, &["plan", "--add", "nonsense"]).status.code(), Some(2), "no SYSTEM/ITEM");
+    local
+        .flip(0, &["plan", "--down", "a", "--down", "b", "--down", "c"])
+        .exits(3)
+        .prints("no server would hold: items/i0")
+        .prints("of 3 required voters are up");
+    local.flip(0, &["plan", "--down", "z"]).exits(1);
+    assert_eq!(local.flip(0, &["plan", "--add", "nonsense"]).code, Some(2), "no SYSTEM/ITEM");
 
     // Events: past ones, and with --follow also new ones.
     let lines = said(&local, 0, &["events", "--json"]);
@@ -179,7 +165,7 @@ fn lists_reasons_plans_events_and_metrics_for_people_and_programs() {
     // A number from an earlier life is larger than any of this life.
     let other = said(&local, 0, &["events", "--from", "99999999"]);
     assert!(other.starts_with("(the daemon has restarted: showing"), "{other}");
-    assert_eq!(ask(&local, 0, &["evict", "z"]).status.code(), Some(1));
+    local.flip(0, &["evict", "z"]).exits(1);
 
     let metrics = said(&local, 0, &["metrics"]);
     assert!(
@@ -193,11 +179,9 @@ fn lists_reasons_plans_events_and_metrics_for_people_and_programs() {
     }
     let lost = local.watch(0).unwrap().until(TIMEOUT, |status| !status.has_quorum).unwrap();
     let gone = lost.members.iter().find(|member| member.state == MemberState::Suspect).unwrap();
-    let out = ask(&local, 0, &["evict", &gone.id]);
-    assert_eq!(out.status.code(), Some(3), "{}", text(&out.stdout));
-    assert!(text(&out.stderr).contains("may be a network partition"), "{}", text(&out.stderr));
-    let out = ask(&local, 1, &["members"]);
-    assert_eq!((out.status.code(), text(&out.stderr).lines().count()), (Some(2), 1), "a killed daemon");
+    local.flip(0, &["evict", &gone.id]).exits(3).warns("may be a network partition");
+    let out = local.flip(1, &["members"]);
+    assert_eq!((out.code, out.stderr.lines().count()), (Some(2), 1), "a killed daemon");
 }
 
 #[test]
@@ -205,11 +189,10 @@ fn lists_reasons_plans_events_and_metrics_for_people_and_programs() {
 fn promtool_reads_the_alert_rules_and_the_metrics() {
     let rules: std::path::PathBuf =
         [env!("CARGO_MANIFEST_DIR"), "..", "examples", "monitoring", "flip-alerts.yml"].iter().collect();
-    let out = Command::new("promtool")
+    Command::new("promtool")
         .args(["check", "rules"])
         .arg(&rules)
-        .output()
-        .expect("promtool is installed");
-    assert!(out.status.success(), "{}{}", text(&out.stdout), text(&out.stderr));
-    assert!(text(&out.stdout).contains("SUCCESS: 19 rules found"), "{}", text(&out.stdout));
+        .run()
+        .ok()
+        .prints("SUCCESS: 19 rules found");
 }

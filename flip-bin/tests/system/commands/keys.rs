@@ -1,64 +1,50 @@
 //! `flip key` on real daemons: replaces the key of a running cluster.
 
 use std::io::Write;
-use std::process::{Output, Stdio};
+use std::process::Stdio;
 
 use flip_core::status::{MemberState, Status};
 use flip_tests::local::{Local, name};
 use serde_json::Map;
 
-use crate::support::{self, TIMEOUT};
+use crate::support::run::{Daemons, Outcome, Run};
+use crate::support::{self, TIMEOUT, started};
 
-fn key(local: &Local, n: usize, args: &[&str]) -> Output {
-    local.command_about(n, &[&["key"], args].concat()).output().unwrap()
-}
-
-fn done(out: Output) -> String {
-    let (said, error) = (String::from_utf8(out.stdout).unwrap(), String::from_utf8(out.stderr).unwrap());
-    assert_eq!(out.status.code(), Some(0), "{error}");
-    said
-}
-
-fn refused(out: Output) -> String {
-    assert_eq!(out.status.code(), Some(1), "{}", String::from_utf8_lossy(&out.stdout));
-    String::from_utf8(out.stderr).unwrap()
+fn key(local: &Local, n: usize, args: &[&str]) -> Outcome {
+    local.flip(n, &[&["key"], args].concat())
 }
 
 #[test]
 #[ignore = "system"]
 fn keys_are_changed_while_all_run() {
-    let mut local = Local::prepare(support::flip(), 3, 1, &["one", "two"], Map::new()).unwrap();
-    for n in 0..3 {
-        local.start(n).unwrap();
-    }
+    let mut local = started(3, 1, &["one", "two"], Map::new());
     let watch = local.watch(2).unwrap();
     let before = watch.until(TIMEOUT, Status::healthy).unwrap();
     let old = before.keys[0].id.clone();
     assert!(before.keys.len() == 1 && before.keys[0].in_use && before.keys[0].in_config);
 
     let added = key(&local, 0, &["add", "generate"]);
-    let line = String::from_utf8(added.stderr.clone()).unwrap();
-    let said = done(added);
+    let line = added.stderr.clone();
+    let said = added.ok().stdout;
     let printed = said.trim_end();
     let new = line.strip_prefix("key ").unwrap()[..2].to_owned();
     assert_eq!(line, format!("key {new} added on all servers that are up\n"));
     assert_eq!(printed.len(), 64);
-    let again = refused(key(&local, 1, &["remove", &old]));
-    assert!(again.contains("is in use; switch to another key first"), "{again}");
-    assert!(refused(key(&local, 1, &["use", "00"])).contains("key 00 does not exist"));
+    key(&local, 1, &["remove", &old]).exits(1).warns("is in use; switch to another key first");
+    key(&local, 1, &["use", "00"]).exits(1).warns("key 00 does not exist");
     let mut same = local.command();
     same.args(["key", "add", "--file", "-", "--id", "b", "--state-dir"]).arg(local.state_dir());
     same.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut same = same.spawn().unwrap();
     same.stdin.take().unwrap().write_all(printed.as_bytes()).unwrap();
-    assert!(refused(same.wait_with_output().unwrap()).contains("already exists"));
+    Outcome::from(same.wait_with_output().unwrap()).exits(1).warns("already exists");
 
-    done(key(&local, 1, &["use", &new]));
-    done(key(&local, 2, &["remove", &old]));
-    let table = done(key(&local, 0, &["list"]));
+    key(&local, 1, &["use", &new]).ok();
+    key(&local, 2, &["remove", &old]).ok();
+    let table = key(&local, 0, &["list"]).ok().stdout;
     assert_eq!(table, format!("KEY  USE     CONFIG  KNOWN TO\n{new}   seals   no      all\n"));
 
-    let outages = done(local.command_about(0, &["outages"]).output().unwrap());
+    let outages = local.flip(0, &["outages"]).ok().stdout;
     assert!(!outages.contains("no record of"), "{outages}");
 
     // The config has the old key, but the disk has the ring, so a restarted daemon still gets
@@ -83,13 +69,11 @@ fn what_is_no_key_is_refused_before_anybody_is_asked() {
     std::fs::write(&file, "secret\n").unwrap();
     let flip = |args: &[&str]| {
         let mut command = std::process::Command::new(support::flip());
-        command.arg("key").args(args).arg("--state-dir").arg(dir.path()).output().unwrap()
+        command.arg("key").args(args).arg("--state-dir").arg(dir.path()).run()
     };
-    let out = flip(&["add", "--file", file.to_str().unwrap()]);
-    let told = String::from_utf8(out.stderr).unwrap();
-    assert_eq!(out.status.code(), Some(1), "{told}");
+    let told = flip(&["add", "--file", file.to_str().unwrap()]).exits(1).stderr;
     assert!(told.contains("expected 64 hexadecimal digits") && !told.contains("secret"), "{told}");
-    assert_eq!(flip(&["add"]).status.code(), Some(2), "neither a file nor generate");
-    assert_eq!(flip(&["use", "xyz"]).status.code(), Some(2));
-    assert_eq!(flip(&["list"]).status.code(), Some(2), "no daemon");
+    assert_eq!(flip(&["add"]).code, Some(2), "neither a file nor generate");
+    flip(&["use", "xyz"]).exits(2);
+    assert_eq!(flip(&["list"]).code, Some(2), "no daemon");
 }

@@ -1,6 +1,5 @@
 //! The figures of `flip outages`, each beside those of a client that counts. Real daemons in a lab.
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use flip_core::internal::outages::FullOutageReport;
@@ -10,18 +9,13 @@ use flip_tests::lab::vip;
 use flip_tests::probe::{Outage, Probe, wait_held};
 use serde_json::json;
 
+use crate::support::run::Daemons;
 use crate::support::{TIMEOUT, flip};
 
 /// How long a fault or a service lasts that a wrong report would count as an outage.
 const LONG: Duration = Duration::from_secs(8);
 /// How far the report may be from the client, in milliseconds. A busy machine delays verdicts.
 const TOLERANCE: u64 = 2_000;
-
-fn ask(cluster: &Cluster, n: usize, args: &[&str]) -> String {
-    let output = Command::new(flip()).args(args).arg("--socket").arg(cluster.socket(n)).output().unwrap();
-    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap()
-}
 
 /// A client of the first address.
 struct Client(Probe, Instant);
@@ -44,7 +38,8 @@ impl Client {
 /// Compares the report of the second server with what a client missed, and returns for how many
 /// milliseconds it knows nothing.
 fn compare(cluster: &Cluster, when: &str, missed: u64) -> u64 {
-    let full: FullOutageReport = serde_json::from_str(&ask(cluster, 1, &["outages", "--json"])).unwrap();
+    let full: FullOutageReport =
+        serde_json::from_str(&cluster.flip(1, &["outages", "--json"]).ok().stdout).unwrap();
     let nobody: u64 = full.report.outages.iter().map(|outage| outage.had.nobody_ms).sum();
     println!("{when}: the report says {nobody} ms, the client missed {missed} ms");
     assert!(nobody > 0 && nobody.abs_diff(missed) <= TOLERANCE, "{when}: {full:#?}");
@@ -67,16 +62,16 @@ fn the_death_of_a_holder_counts_and_its_time_of_service_does_not() {
     assert!(compare(&cluster, "dead", missed) >= served);
 
     // The log counts from the same time. Only its end is a little later: after the whole hook.
-    let full: FullOutageReport = serde_json::from_str(&ask(&cluster, 1, &["outages", "--json"])).unwrap();
+    let full: FullOutageReport =
+        serde_json::from_str(&cluster.flip(1, &["outages", "--json"]).ok().stdout).unwrap();
     let log = cluster.log(1);
     let takeover = log.lines().rfind(|line| line.contains("item is active here")).unwrap();
     let logged: f64 = takeover.split("after_ms=").nth(1).unwrap().split(' ').next().unwrap().parse().unwrap();
     let reported = full.report.outages[0].had.nobody_ms;
     assert!(reported.abs_diff(logged as u64) < reported / 5, "{reported} ms, but: {takeover}");
 
-    let text = ask(&cluster, 1, &["outages"]);
-    assert!(text.contains("h0 was declared down") && text.contains("no data (not counted)"), "{text}");
-    ask(&cluster, 1, &["server", "remove", &name(0)]);
+    cluster.flip(1, &["outages"]).ok().prints("h0 was declared down").prints("no data (not counted)");
+    cluster.flip(1, &["server", "remove", &name(0)]).ok();
     assert!(compare(&cluster, "removed", missed) >= served);
 }
 

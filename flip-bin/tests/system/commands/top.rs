@@ -8,7 +8,8 @@ use flip_tests::local::Local;
 use flip_tests::until::until;
 use serde_json::Map;
 
-use crate::support::{self, TIMEOUT};
+use crate::support::run::{Outcome, Run};
+use crate::support::{self, TIMEOUT, started};
 
 /// A terminal with a tmux server of its own. Both end when this is dropped.
 struct Terminal {
@@ -19,25 +20,20 @@ impl Terminal {
     fn start(local: &Local, command: &str) -> Self {
         let terminal = Self { socket: local.state_dir().join("tmux").display().to_string() };
         let size = ["-x", "80", "-y", "24"];
-        assert!(
-            terminal
-                .tmux(&[&["-f", "/dev/null", "new-session", "-d"], &size[..], &[command]].concat())
-                .status
-                .success()
-        );
+        terminal.tmux(&[&["-f", "/dev/null", "new-session", "-d"], &size[..], &[command]].concat()).ok();
         terminal
     }
 
-    fn tmux(&self, words: &[&str]) -> std::process::Output {
-        Command::new("tmux").args(["-S", &self.socket]).args(words).env_remove("TMUX").output().unwrap()
+    fn tmux(&self, words: &[&str]) -> Outcome {
+        Command::new("tmux").args(["-S", &self.socket]).args(words).env_remove("TMUX").run()
     }
 
     fn keys(&self, keys: &[&str]) {
-        assert!(self.tmux(&[&["send-keys"], keys].concat()).status.success());
+        self.tmux(&[&["send-keys"], keys].concat()).ok();
     }
 
     fn shows(&self) -> String {
-        String::from_utf8_lossy(&self.tmux(&["capture-pane", "-p"]).stdout).into_owned()
+        self.tmux(&["capture-pane", "-p"]).stdout
     }
 
     fn until(&self, what: &str, words: &[&str]) {
@@ -63,8 +59,7 @@ impl Drop for Terminal {
 #[ignore = "interop"]
 fn the_cluster_is_seen_and_steered_on_a_terminal() {
     let flip = support::flip();
-    let mut local = Local::prepare(flip, 3, 0, &["web", "mail", "db"], Map::new()).unwrap();
-    (0..3).for_each(|n| local.start(n).unwrap());
+    let mut local = started(3, 0, &["web", "mail", "db"], Map::new());
     let ready = |status: &Status| status.healthy() && status.catalog.as_ref().is_some_and(|c| c.complete);
     (0..3).for_each(|n| drop(local.watch(n).unwrap().until(TIMEOUT, ready).unwrap()));
     let command = format!("{} top --state-dir {} --id a", flip.display(), local.state_dir().display());
@@ -107,5 +102,5 @@ fn the_cluster_is_seen_and_steered_on_a_terminal() {
     local.kill(1).unwrap();
     terminal.until("the death", &["down", "member is down server=b"]);
     terminal.keys(&["q"]);
-    until("its end", TIMEOUT, || terminal.shows(), || !terminal.tmux(&["list-sessions"]).status.success());
+    until("its end", TIMEOUT, || terminal.shows(), || !terminal.tmux(&["list-sessions"]).is_ok());
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader};
 use std::net::IpAddr;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use flip_tests::cluster::{Cluster, ClusterSpec};
@@ -13,6 +13,7 @@ use flip_tests::lab::vip;
 use flip_tests::probe::{Holders, Probe, wait_held};
 use serde_json::json;
 
+use crate::support::run::{Daemons, Outcome};
 use crate::support::{TIMEOUT, flip};
 
 /// How often a client asks.
@@ -34,14 +35,6 @@ fn command(cluster: &Cluster, n: usize, args: &[&str]) -> Command {
     let mut command = Command::new(flip());
     command.args(args).arg("--socket").arg(cluster.socket(n));
     command
-}
-
-fn run(cluster: &Cluster, args: &[&str]) -> Output {
-    command(cluster, 0, args).output().unwrap()
-}
-
-fn text(output: &Output) -> String {
-    String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
 
 /// keepalived on three hosts, and flip in a trial beside it.
@@ -97,7 +90,7 @@ impl Trial {
         while !said.contains("Waiting") {
             match lines.next() {
                 Some(line) => said += &(line.unwrap() + "\n"),
-                None => panic!("{said}{}", text(&child.wait_with_output().unwrap())),
+                None => panic!("{said}{}", Outcome::from(child.wait_with_output().unwrap()).text()),
             }
         }
         Asking { child, said }
@@ -119,9 +112,8 @@ struct Asking {
 
 impl Asking {
     fn end(self) -> String {
-        let output = self.child.wait_with_output().unwrap();
-        assert!(output.status.success(), "{}{}", self.said, text(&output));
-        self.said + &text(&output)
+        let output = Outcome::from(self.child.wait_with_output().unwrap()).ok();
+        self.said + &output.text()
     }
 }
 
@@ -204,13 +196,11 @@ fn a_change_can_take_its_time() {
     let mut trial = Trial::start(&spec);
     trial.cluster.term(2).unwrap();
     trial.cluster.wait_exit(2, TIMEOUT).unwrap();
-    let refused = run(&trial.cluster, &["trial", "end"]);
-    assert_eq!(refused.status.code(), Some(1), "{}", text(&refused));
-    assert!(
-        text(&refused).contains("no changes were made, because flip is stopped on h2"),
-        "{}",
-        text(&refused)
-    );
+    trial
+        .cluster
+        .flip(0, &["trial", "end"])
+        .exits(1)
+        .says("no changes were made, because flip is stopped on h2");
     trial.cluster.restart(2).unwrap();
     trial.wait_watched();
 
@@ -234,8 +224,7 @@ fn a_change_can_take_its_time() {
     let outages = outages(probes, begun);
     println!("one after the other: {outages:?}");
     assert!(outages.iter().all(|(_, outage)| *outage <= NOTHING), "{outages:?}\n{said}{}", trial.logs());
-    let again = run(&trial.cluster, &["trial", "end"]);
-    assert!(text(&again).contains("no trial is in progress"), "{}", text(&again));
+    trial.cluster.flip(0, &["trial", "end"]).says("no trial is in progress");
 
     // keepalived comes back in the same way, and each of them takes the address from the last.
     let begin = trial.ask(&["trial", "begin"]);

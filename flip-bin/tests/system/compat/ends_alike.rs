@@ -1,5 +1,6 @@
 //! Situations that end alike with a release and with this version, except as [`INTENDED`] says.
 
+use crate::support::run::Run;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -85,7 +86,7 @@ impl Play<'_> {
     fn run(&self, cluster: &Cluster, line: &str) -> i32 {
         let mut command = Command::new(self.program);
         command.args(line.split(' ')).arg("--socket").arg(cluster.socket(0));
-        command.output().unwrap().status.code().unwrap()
+        command.run().code.unwrap()
     }
 
     /// Stops h0 until h1 has the address, and starts it again.

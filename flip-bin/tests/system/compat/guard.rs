@@ -15,6 +15,7 @@ use serde_json::{Map, Value, json};
 
 use super::released;
 use crate::support::flip;
+use crate::support::run::Run;
 
 /// The commits of `DOWNGRADE_TARGETS`.
 const COMMITS: [&str; 4] = ["a547dcd", "0991801", "22b1e62", "f5c25d62"];
@@ -121,7 +122,7 @@ impl Trial<'_> {
         let mut check = Command::new(program);
         check.args(["check", "--id", "web1", "--config"]).arg(self.file);
         check.arg("--state-dir").arg(self.file.with_file_name("state"));
-        check.output().unwrap().status.success()
+        check.run().is_ok()
     }
 
     /// Returns the valid variants that the guard passes, and one for each key that it holds back.

@@ -42,6 +42,7 @@ use flip_tests::until::until;
 use serde_json::{Value, json};
 
 use crate::support::released::{read, recorded};
+use crate::support::run::{Daemons, Run};
 use crate::support::{TIMEOUT, flip};
 
 /// The number of items without addresses in a cluster that is upgraded.
@@ -242,7 +243,7 @@ fn a_killed_daemon_leaves_neither_its_leased_addresses_nor_their_fence() {
     cluster.wait_healthy(TIMEOUT).unwrap();
     let left = |cluster: &Cluster| {
         let mut command = cluster.lab().command(Who::Host(0), "nft").unwrap();
-        let tables = String::from_utf8(command.args(["list", "tables"]).output().unwrap().stdout).unwrap();
+        let tables = command.args(["list", "tables"]).run().stdout;
         (tables, cluster.lab().addresses(Who::Host(0)).unwrap().contains(&address))
     };
     let (tables, is_there) = left(&cluster);
@@ -337,11 +338,7 @@ fn a_server_before_a547dcd_does_not_take_an_address_that_needs_a_service() {
     [0, 1].into_iter().for_each(|n| cluster.restart(n).unwrap());
     cluster.wait_healthy(TIMEOUT).unwrap();
     let item = json!({ "name": "db", "first": [{ "start": "true" }], "ip": addresses[1], "prefer": "h2" });
-    let mut add = Command::new(flip());
-    add.args(["item", "add", "ip", &item.to_string(), "--socket"]).arg(cluster.socket(0));
-    let said = add.output().unwrap();
-    let said = String::from_utf8_lossy(&[said.stdout, said.stderr].concat()).into_owned();
-    println!("{said}");
+    let said = cluster.flip(0, &["item", "add", "ip", &item.to_string()]).text();
     assert!(said.contains("h2"), "it names the server that cannot apply it: {said}");
     let run = |n| {
         let mut command = cluster.lab().command(Who::Host(n), flip()).unwrap();

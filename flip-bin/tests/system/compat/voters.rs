@@ -1,5 +1,6 @@
 //! The voters change in this version and in a release, with upgrades and the way back in between.
 
+use crate::support::run::Run;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -31,8 +32,7 @@ fn set_vote(cluster: &Cluster, program: &Path, server: usize, votes: bool) {
     until_ok("a change of the voters", TIMEOUT, || {
         let mut command = Command::new(program);
         command.args(["server", "set", &name(server), &format!("votes={votes}"), "--socket"]);
-        let output = command.arg(cluster.socket(0)).output().unwrap();
-        if output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
+        command.arg(cluster.socket(0)).run().result()
     });
 }
 

@@ -10,10 +10,9 @@ use flip_tests::machine::{Machine, text};
 use flip_tests::services::ServiceLab;
 use flip_tests::until::until;
 
-use crate::support::flip;
+use crate::support::{TIMEOUT, flip};
 
 const LEASE: &str = "24s";
-const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns whether a machine has any part of the service: its disk, a process or its address.
 fn has_service(init: u32) -> bool {

@@ -8,7 +8,8 @@ use flip_tests::lab::{Lab, Who, host_ip, vip};
 use flip_tests::probe::wait_held;
 
 use super::install::root;
-use crate::support::{TIMEOUT, flip, text};
+use crate::support::run::{Outcome, Run};
+use crate::support::{TIMEOUT, flip};
 
 /// Runs `flip init` on the first of two hosts. Returns what it has said, and the config.
 fn init(lab: &Lab, config: &Path) -> (String, String) {
@@ -16,9 +17,8 @@ fn init(lab: &Lab, config: &Path) -> (String, String) {
     let mut command = lab.command(Who::Host(0), flip()).unwrap();
     command.arg("init").args(servers).args(["--address", &vip(0).to_string(), "--config"]).arg(config);
 
-    let output = command.output().unwrap();
-    assert!(output.status.success(), "{}", text(&output.stderr));
-    (text(&output.stdout), fs::read_to_string(config).unwrap())
+    let output = command.run().ok();
+    (output.stdout, fs::read_to_string(config).unwrap())
 }
 
 fn set_gateway(lab: &Lab, gateway: &str) {
@@ -63,9 +63,8 @@ fn two_servers_get_a_gateway_that_answers_as_their_witness_and_fail_over() {
 fn docker_compose_accepts_the_example() {
     let mut compose = Command::new("docker-compose");
     compose.arg("--file").arg(root().join("examples/container/compose.yaml"));
-    let output = compose.env("COMPOSE_PROFILES", "init,holder,voter").arg("config").output().unwrap();
-
-    let resolved = text(&output.stdout);
-    assert!(output.status.success() && output.stderr.is_empty(), "{}", text(&output.stderr));
+    let Outcome { stdout: resolved, stderr, .. } =
+        compose.env("COMPOSE_PROFILES", "init,holder,voter").arg("config").run().ok();
+    assert_eq!(stderr, "");
     assert_eq!(resolved.matches("network_mode: host").count(), 3, "{resolved}");
 }

@@ -14,13 +14,13 @@ use std::process::{Command, Stdio};
 use flip_core::status::Status;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{INTERFACE, Lab, Process, Who, host_ip, vip};
-use flip_tests::local::Local;
 use flip_tests::until::until;
 use rustix::net::{AddressFamily, Protocol, RecvFlags, SocketType, netdevice, sockopt};
 use rustix::process::Signal;
 use serde_json::{Map, Value, json};
 
-use crate::support::{TIMEOUT, flip};
+use crate::support::run::{Daemons, Run};
+use crate::support::{TIMEOUT, flip, started};
 
 const NET_BIND_SERVICE: u64 = 1 << 10;
 const NET_ADMIN: u64 = 1 << 12;
@@ -145,12 +145,11 @@ fn a_daemon_as_nobody_takes_and_announces_an_address() {
     assert!(!found["Groups"].split_whitespace().any(|group| group == "0"), "{found:?}");
 
     // `flip status` shows the remaining privileges.
-    let status = Command::new(flip())
+    let status: Status = Command::new(flip())
         .args(["status", "--json", "--state-dir"])
         .arg(dir.path().join("state"))
-        .output()
-        .unwrap();
-    let status: Status = serde_json::from_slice(&status.stdout).unwrap();
+        .run()
+        .json();
     let privileges = status.privileges.unwrap();
     assert_eq!(privileges.capabilities, ["CAP_NET_BIND_SERVICE", "CAP_NET_ADMIN", "CAP_NET_RAW"]);
     assert!(privileges.no_new_privileges && privileges.kept_everything.is_none());
@@ -185,19 +184,17 @@ fn every_user_of_the_host_may_look_and_nothing_else() {
         let ask = |words: &[&str]| {
             let mut command = Command::new(&program);
             command.args(words).arg("--state-dir").arg(&state).uid(65534).gid(65534).env("HOME", "/nowhere");
-            let out = command.output().unwrap();
-            (out.status.code(), String::from_utf8(out.stderr).unwrap())
+            command.run()
         };
         let item = vip(0).to_string();
-        wait_until("nobody sees the address", dir.path(), || ask(&["holds", &item]).0 == Some(0));
+        wait_until("nobody sees the address", dir.path(), || ask(&["holds", &item]).is_ok());
         for words in [&["status"][..], &["why", &item], &["outages"], &["metrics"], &["status", "--id", "a"]]
         {
-            assert_eq!(ask(words), (Some(0), String::new()), "{words:?}");
+            assert_eq!(ask(words).ok().stderr, "", "{words:?}");
         }
         for words in [&["drain", "a", "--no-wait"][..], &["export"], &["reload"], &["item", "remove", &item]]
         {
-            let (code, why) = ask(words);
-            assert!(code == Some(1) && why.contains("this user may only read"), "{words:?}: {code:?} {why}");
+            ask(words).exits(1).warns("this user may only read");
         }
         // Settings of scripts may have passwords.
         for (path, status) in [("status", 200), ("catalog", 403), ("reload", 403)] {
@@ -210,8 +207,7 @@ fn every_user_of_the_host_may_look_and_nothing_else() {
 
         // An operator can close it, and then the message does not say that nothing runs.
         fs::set_permissions(&state, fs::Permissions::from_mode(0o700)).unwrap();
-        let (code, why) = ask(&["status"]);
-        assert!(code == Some(2) && why.contains("permission denied when accessing"), "{code:?} {why}");
+        ask(&["status"]).exits(2).warns("permission denied when accessing");
         fs::set_permissions(&state, fs::Permissions::from_mode(0o711)).unwrap();
         daemon.signal(Signal::TERM).unwrap();
         assert!(daemon.wait(TIMEOUT).unwrap().success());
@@ -258,14 +254,12 @@ fn programs_of_hooks_keep_what_they_had_unless_the_config_limits_them() {
 fn a_daemon_that_touches_nothing_keeps_nothing_and_says_so() {
     // With a faster profile, the daemon would need the right to raise its priority.
     let extra: Map<String, Value> = Map::from_iter([("profile".to_owned(), json!("balanced"))]);
-    let mut local = Local::prepare(flip(), 1, 0, &["x"], extra).unwrap();
-    local.start(0).unwrap();
+    let local = started(1, 0, &["x"], extra);
     let status = local.watch(0).unwrap().until(TIMEOUT, Status::healthy).unwrap();
     let privileges = status.privileges.expect("a daemon says what it may do");
     assert_eq!(privileges.capabilities, [""; 0]);
     assert!(privileges.no_new_privileges);
-    let shown = local.status_command(0).arg("--verbose").output().unwrap();
-    let shown = String::from_utf8(shown.stdout).unwrap();
+    let shown = local.status_command(0).arg("--verbose").run().stdout;
     assert!(shown.ends_with(&format!("runs as {} without privileges\n", privileges.user)), "{shown}");
 }
 
@@ -297,17 +291,13 @@ fn what_is_wrong_with_the_user_is_said_with_its_remedy() {
         fs::write(&file, config.to_string()).unwrap();
         let mut command = Command::new(flip());
         command.arg("--config").arg(&file).args(["--id", "a", "--state-dir"]).arg(dir.join("state"));
-        let out = command.stdin(Stdio::null()).output().unwrap();
-        (out.status.code(), String::from_utf8(out.stderr).unwrap())
+        command.stdin(Stdio::null()).run()
     };
     let dir = open_dir();
-    let (code, error) = said("no.such.user", dir.path());
-    assert_eq!(code, Some(1), "{error}");
-    assert!(error.contains("user `no.such.user` does not exist") && error.contains("useradd"), "{error}");
+    said("no.such.user", dir.path()).exits(1).warns("user `no.such.user` does not exist").warns("useradd");
     let closed = tempfile::tempdir().unwrap();
     fs::set_permissions(closed.path(), fs::Permissions::from_mode(0o700)).unwrap();
-    let (code, error) = said("65534", closed.path());
-    assert_eq!(code, Some(1), "{error}");
+    let error = said("65534", closed.path()).exits(1).stderr;
     let path = closed.path().display().to_string();
     assert!(
         error.contains(&format!("no search permission on {path};")) && error.contains("chmod a+x"),
@@ -321,10 +311,7 @@ fn a_voter_that_gets_addresses_takes_none_before_its_restart() {
     let spec = ClusterSpec { arbiters: 1, ..ClusterSpec::new(2, 6, "balanced") };
     let mut cluster = Cluster::start(spec, flip()).unwrap();
     cluster.wait_healthy(TIMEOUT).unwrap();
-    let mut edit = Command::new(flip());
-    let edit = edit.args(["server", "set", "h2", r#"systems=["ip"]"#, "--socket"]).arg(cluster.socket(1));
-    let said = String::from_utf8(edit.output().unwrap().stdout).unwrap();
-    assert!(said.contains("restart flip on h2"), "{said}");
+    cluster.flip(1, &["server", "set", "h2", r#"systems=["ip"]"#]).prints("restart flip on h2");
 
     let all_on = |cluster: &Cluster, host: usize| {
         let is_there = |n: usize| cluster.real_holders(vip(n)).unwrap().contains(&host);
@@ -339,10 +326,7 @@ fn a_voter_that_gets_addresses_takes_none_before_its_restart() {
     cluster.restart(2).unwrap();
     cluster.wait_healthy(TIMEOUT).unwrap();
     for host in ["h0", "h1"] {
-        let mut drain = Command::new(flip());
-        assert!(
-            drain.args(["drain", host, "--socket"]).arg(cluster.socket(1)).output().unwrap().status.success()
-        );
+        cluster.flip(1, &["drain", host]).ok();
     }
     all_on(&cluster, 2);
 }

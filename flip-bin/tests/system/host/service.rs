@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use flip_tests::cluster::{Cluster, ClusterSpec};
@@ -15,7 +15,8 @@ use flip_tests::until::until;
 use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
 use serde_json::Map;
 
-use crate::support::{TIMEOUT, flip};
+use crate::support::run::{Run, run};
+use crate::support::{TIMEOUT, flip, healthy};
 
 /// How long a daemon may be silent before the manager of these tests would restart it.
 const WATCHDOG: Duration = Duration::from_millis(900);
@@ -192,21 +193,16 @@ fn the_unit_gives_up_on_a_config_with_a_mistake_and_tells_of_a_refused_reload() 
     };
     // systemd restarts a service whose ExecStartPre failed whatever its exit code.
     assert!(keys.iter().all(|(_, key, _)| *key != "ExecStartPre"), "{text}");
-    let mut local = Local::prepare(flip(), 1, 0, &["one"], Map::new()).unwrap();
-    local.start(0).unwrap();
-    local.watch(0).unwrap().until(TIMEOUT, flip_core::status::Status::healthy).unwrap();
+    let mut local = healthy(1, 0, &["one"], Map::new());
     let reload = value("ExecReload").strip_prefix("/usr/bin/flip ").unwrap();
     let reloaded = || {
         let mut command = local.command();
-        command.args(reload.split(' ')).arg("--state-dir").arg(local.state_dir()).output().unwrap()
+        command.args(reload.split(' ')).arg("--state-dir").arg(local.state_dir()).run()
     };
-    let out = reloaded();
-    assert!(out.status.success(), "{out:?}");
+    reloaded().ok();
 
     fs::write(local.config(), "{").unwrap();
-    let out = reloaded();
-    assert_eq!(out.status.code(), Some(1), "{out:?}");
-    assert!(String::from_utf8_lossy(&out.stderr).contains("nothing was changed"), "{out:?}");
+    reloaded().exits(1).warns("nothing was changed");
     local.kill(0).unwrap();
     local.start(0).unwrap();
     let code = local.wait(0).unwrap().code().unwrap().to_string();
@@ -235,9 +231,8 @@ fn the_unit_is_one_that_systemd_takes() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("flip.service");
     fs::write(&file, text.replace("/usr/bin/flip", flip().to_str().unwrap())).unwrap();
-    let out = Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(&file).output().unwrap();
-    let said = String::from_utf8_lossy(&out.stderr).into_owned();
-    assert!(out.status.success() && !said.contains("flip.service"), "{said}");
+    let said = Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(&file).run().ok().stderr;
+    assert!(!said.contains("flip.service"), "{said}");
 }
 
 #[test]
@@ -404,7 +399,5 @@ fn release_needs_the_capability_and_says_so() {
 #[test]
 #[ignore = "system"]
 fn the_manual_names_release_and_its_exit_codes() {
-    let Output { stdout, .. } = Command::new(flip()).arg("man").output().unwrap();
-    let page = String::from_utf8(stdout).unwrap();
-    assert!(page.contains(".SS release") && page.contains("ExecStopPost"), "{page}");
+    run(&["man"]).prints(".SS release").prints("ExecStopPost");
 }

@@ -16,6 +16,7 @@ use flip_tests::probe::wait_held;
 use flip_tests::until::until_ok;
 use serde_json::{Value, json};
 
+use crate::support::run::Run;
 use crate::support::{TIMEOUT, flip};
 
 /// Prepares two servers and an arbiter whose addresses have these checks. Starts nothing.
@@ -300,7 +301,7 @@ fn the_example_follows_the_primary() {
         until_ok(what, TIMEOUT, || {
             let mut status = std::process::Command::new(flip());
             status.args(["status", "--id", "db1", "--state-dir"]).arg(dir.path());
-            let text = String::from_utf8(status.output().unwrap().stdout).unwrap();
+            let text = status.run().stdout;
             if is_wanted(&text) { Ok(()) } else { Err(text) }
         });
     };

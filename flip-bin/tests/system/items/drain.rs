@@ -11,19 +11,13 @@ use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::Who;
 use flip_tests::probe::Probe;
 
+use crate::support::run::Daemons;
 use crate::support::{TIMEOUT, flip};
 
 /// The pause between two datagrams of one client. Each address has its own client.
 const EACH: Duration = Duration::from_millis(25);
 /// The number of addresses. Half of them are IPv4, half are IPv6.
 const ADDRESSES: usize = 100;
-
-fn tell(cluster: &Cluster, n: usize, args: &[&str]) {
-    let state = cluster.socket(n).parent().and_then(Path::parent).unwrap().to_owned();
-    let mut flip = Command::new(flip());
-    let out = flip.args(args).args(["--id", &format!("h{n}"), "--state-dir"]).arg(state).output().unwrap();
-    assert!(out.status.success(), "{args:?}: {}", String::from_utf8_lossy(&out.stderr));
-}
 
 /// Returns whether this server holds all items, and no other server holds any.
 fn all_on(status: &Status, server: &str) -> bool {
@@ -64,13 +58,13 @@ fn a_drain_crosses_a_partial_partition_and_a_move_names_its_wait() {
     assert!(waits.contains(path), "{waits}");
     cluster.lab().heal().unwrap();
     assert!(moving.wait().unwrap().success(), "{:?}", said.collect::<Vec<_>>());
-    tell(&cluster, 0, &["move", item, "h0"]);
+    cluster.flip(0, &["move", item, "h0"]).ok();
     cluster.wait_healthy(TIMEOUT).unwrap();
 
     cut(&cluster);
-    tell(&cluster, 0, &["drain", "h0"]);
+    cluster.flip(0, &["drain", "h0"]).ok();
     cluster.lab().heal().unwrap();
-    tell(&cluster, 0, &["undrain", "h0"]);
+    cluster.flip(0, &["undrain", "h0"]).ok();
     cluster.wait_healthy(TIMEOUT).unwrap();
     cut(&cluster);
     cluster.term(0).unwrap();
@@ -87,17 +81,17 @@ fn draining_a_hundred_addresses_loses_no_datagram() {
     assert_eq!(addresses.len(), ADDRESSES);
     let cluster = Cluster::start(spec, flip()).unwrap();
     cluster.wait_healthy(TIMEOUT).unwrap();
-    tell(&cluster, 0, &["drain", "h1"]);
+    cluster.flip(0, &["drain", "h1"]).ok();
     cluster.wait_for(0, TIMEOUT, |status| all_on(status, "h0")).unwrap();
     // With both servers drained, everything stays in its place. Then all of it moves in one plan.
-    tell(&cluster, 0, &["drain", "h0", "--no-wait"]);
+    cluster.flip(0, &["drain", "h0", "--no-wait"]).ok();
     let probes: Vec<_> =
         addresses.iter().map(|vip| Probe::start(cluster.lab(), *vip, EACH).unwrap()).collect();
     let asked = probes[0].mark();
     // In this time the first server answers every client.
     std::thread::sleep(EACH * 20);
     let from = probes[0].mark();
-    tell(&cluster, 0, &["undrain", "h1"]);
+    cluster.flip(0, &["undrain", "h1"]).ok();
     cluster.wait_for(1, TIMEOUT, |status| all_on(status, "h1")).unwrap();
     std::thread::sleep(EACH * 20);
     let to = probes[0].mark();

@@ -6,7 +6,7 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use flip_core::event::ItemState;
@@ -17,6 +17,7 @@ use flip_tests::until::until;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
+use crate::support::run::{Outcome, Run};
 use crate::support::{TIMEOUT, flip};
 
 /// Writes who does what, and how many of the addresses this server has meanwhile.
@@ -125,14 +126,14 @@ impl Servers {
         lives
     }
 
-    fn flip(&self, n: usize, args: &[&str]) -> Output {
+    fn flip(&self, n: usize, args: &[&str]) -> Outcome {
         let mut flip = Command::new(flip());
-        flip.arg(args[0]).arg("--socket").arg(self.cluster.socket(n)).args(&args[1..]).output().unwrap()
+        flip.arg(args[0]).arg("--socket").arg(self.cluster.socket(n)).args(&args[1..]).run()
     }
 
     fn tell(&self, n: usize, args: &[&str]) {
         let out = self.flip(n, args);
-        assert!(out.status.success(), "{args:?}: {}\n{}", String::from_utf8_lossy(&out.stderr), self.logs());
+        assert!(out.is_ok(), "{args:?}: {}\n{}", out.stderr, self.logs());
     }
 
     fn logs(&self) -> String {
@@ -169,8 +170,8 @@ fn what_an_address_needs_starts_before_it_and_stops_after_it() {
     assert_eq!(servers.lines(), comes(here), "{}", servers.logs());
     let next = (here + 1) % 3;
     let second = servers.flip(here, &["run", "db"]);
-    let said = String::from_utf8_lossy(&second.stderr).into_owned();
-    assert!(second.status.code() == Some(125) && said.contains("is already running"), "{said}");
+    let said = second.stderr;
+    assert!(second.code == Some(125) && said.contains("is already running"), "{said}");
     servers.tell(here, &["move", "db", &name(next)]);
     servers.settle(|n| n == next);
     let mut expected = [comes(here), goes(here), comes(next)].concat();
@@ -207,7 +208,7 @@ fn a_command_that_fails_or_hangs_sends_everything_to_another_server() {
         expected.extend((0..3).flat_map(|_| attempt()).chain(comes(last)));
         assert_eq!(servers.lines(), expected, "{}", servers.logs());
         let why = servers.flip(next, &["why", "db"]);
-        let why = String::from_utf8_lossy(&why.stdout).into_owned();
+        let why = why.stdout;
         let said = if fault == "broken" { "exited with code 1" } else { "timed out after 1s" };
         assert!(why.contains(said), "{why}");
     }
@@ -261,7 +262,7 @@ fn a_server_without_flip_run_does_not_get_the_address() {
     let next = servers.settle(|n| n != here);
     let unfit = || {
         let why = servers.flip(here, &["why", "db"]);
-        String::from_utf8_lossy(&why.stdout).contains("systemctl enable --now flip-run@db")
+        why.stdout.contains("systemctl enable --now flip-run@db")
     };
     until("a reason with its remedy", TIMEOUT, || servers.logs(), unfit);
     assert_eq!(servers.settle(|_| true), next, "it does not go home");

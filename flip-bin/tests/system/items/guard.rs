@@ -11,7 +11,8 @@ use flip_tests::until::until;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::support::{TIMEOUT, flip, text};
+use crate::support::run::{Daemons, Run};
+use crate::support::{TIMEOUT, flip, started};
 
 /// Gets the action and the server. A file such as `delay-down-a` has the seconds that it takes.
 const SERVICE: &str = r#"
@@ -50,8 +51,7 @@ impl Cluster {
         system.as_object_mut().unwrap().extend(keys.as_object().unwrap().clone());
         let extra = json!({ "profile": "balanced", "scripts_dir": dir.path(), "cluster": { "system": { "items": system } } });
 
-        let mut local = Local::prepare(flip(), 3, 1, &[], extra.as_object().unwrap().clone()).unwrap();
-        (0..3).for_each(|n| local.start(n).unwrap());
+        let local = started(3, 1, &[], extra.as_object().unwrap().clone());
         Self { local, dir }
     }
 
@@ -124,8 +124,7 @@ fn an_item_of_programs_is_guarded_from_when_it_becomes_drop() {
     cluster.calls_until_on("a");
     assert_eq!(cluster.guard_of_a(), None);
 
-    let set = cluster.local.command_about(0, &["system", "set", "items", "isolated=drop"]).output().unwrap();
-    assert!(set.status.success(), "{}", text(&set.stderr));
+    cluster.local.flip(0, &["system", "set", "items", "isolated=drop"]).ok();
     let lease = cluster.local.state_dir().join("a/guard.lease");
     cluster.wait_until("it has a lease", || lease.metadata().is_ok_and(|file| file.len() > 0));
 
@@ -148,8 +147,7 @@ fn a_late_release_undoes_only_what_observe_finds() {
             fs::remove_file(cluster.dir.path().join("up-a")).unwrap();
         }
         let mut release = cluster.local.command_about(0, &["release"]);
-        let released = release.arg("--config").arg(cluster.local.config()).output().unwrap();
-        assert!(released.status.success(), "{}", text(&released.stderr));
+        release.arg("--config").arg(cluster.local.config()).run().ok();
         assert_eq!(cluster.read("calls"), calls);
     }
 }

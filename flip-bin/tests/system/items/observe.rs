@@ -3,10 +3,9 @@
 use std::fs;
 
 use flip_core::status::Status;
-use flip_tests::local::Local;
 use serde_json::json;
 
-use crate::support::{TIMEOUT, flip};
+use crate::support::{TIMEOUT, started};
 
 /// Its service answers once the file `@/ready` exists.
 const SCRIPT: &str = "return {
@@ -22,8 +21,7 @@ fn a_service_that_starts_slowly_is_reported_but_not_restarted() {
     fs::write(dir.path().join("slow.lua"), SCRIPT.replace('@', dir.path().to_str().unwrap())).unwrap();
     let system = json!({ "alive": "slow", "down": "slow", "observe_interval": "30s", "data": ["x"] });
     let extra = json!({ "scripts_dir": dir.path(), "cluster": { "system": { "items": system } } });
-    let mut local = Local::prepare(flip(), 1, 0, &[], extra.as_object().unwrap().clone()).unwrap();
-    local.start(0).unwrap();
+    let local = started(1, 0, &[], extra.as_object().unwrap().clone());
 
     local.until_all(1, TIMEOUT, |status| status.summary.contains("`observe` did not find"));
     fs::write(dir.path().join("ready"), "").unwrap();

@@ -11,7 +11,7 @@ use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use flip_core::config::IsolationPolicy;
@@ -25,6 +25,7 @@ use rustix::io::ioctl_fionread;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
+use crate::support::run::{Outcome, Run};
 use crate::support::{FLIP, TIMEOUT, flip};
 
 /// One process stays, one has a session of its own, one is forked twice, and one hops from process
@@ -262,14 +263,13 @@ impl Workers {
     }
 
     fn tell(&self, args: &[&str]) {
-        let out = self.flip(1, args);
-        assert!(out.status.success(), "{args:?}: {}", String::from_utf8_lossy(&out.stderr));
+        self.flip(1, args).ok();
     }
 
-    fn flip(&self, n: usize, args: &[&str]) -> Output {
+    fn flip(&self, n: usize, args: &[&str]) -> Outcome {
         let socket = self.cluster.socket(n);
         let mut flip = Command::new(flip());
-        flip.arg(args[0]).arg("--socket").arg(socket).args(&args[1..]).output().unwrap()
+        flip.arg(args[0]).arg("--socket").arg(socket).args(&args[1..]).run()
     }
 }
 
@@ -308,7 +308,7 @@ fn a_job_does_not_go_on_with_the_token_of_an_earlier_lease() {
     workers.cluster.restart(here).unwrap();
     workers.cluster.wait_for(here, TIMEOUT, |_| true).unwrap();
     let other = workers.flip(here, &["run", "job", "--", "printenv", "FLIP_TOKEN"]);
-    let token: u64 = String::from_utf8(other.stdout).unwrap().trim().parse().unwrap();
+    let token: u64 = other.stdout.trim().parse().unwrap();
     kill_process(guard, Signal::CONT).unwrap();
     assert_eq!(workers.next_life(1)[1].server, here);
     assert!(matches!(workers.tokens()[..], [old, new] if old < new && new == token), "{}", workers.logs());
@@ -374,10 +374,7 @@ fn a_planned_move_waits_for_a_frozen_flip_run() {
     let mut workers = Workers::start(3);
     let here = workers.settle();
     let elsewhere = workers.flip((here + 1) % 3, &["run", "--no-wait", "job", "--", "false"]);
-    assert!(
-        elsewhere.status.success() && elsewhere.stderr.is_empty(),
-        "a timer is no failure: {elsewhere:?}"
-    );
+    assert!(elsewhere.is_ok() && elsewhere.stderr.is_empty(), "a timer is no failure: {elsewhere:?}");
     let began = clock::now();
     kill_process(workers.guard(here), Signal::STOP).unwrap();
     workers.strike(Fault::Move);
@@ -400,7 +397,7 @@ fn a_job_outlives_a_crash_of_the_daemon() {
     until("a life beyond the lease", TIMEOUT, || workers.logs(), goes_on);
     assert_eq!(workers.lives().len(), 1, "{}", workers.logs());
     let other = workers.flip(here, &["run", "job", "--", "printenv", "FLIP_TOKEN"]);
-    assert_eq!(String::from_utf8_lossy(&other.stdout), format!("{}\n", workers.tokens()[0]));
+    assert_eq!(other.stdout, format!("{}\n", workers.tokens()[0]));
 }
 
 /// The address has a check that only its program passes.
@@ -436,8 +433,7 @@ fn an_address_follows_its_program() {
     };
     cluster.wait_for(0, TIMEOUT, both_on("h0")).unwrap();
     let mut flip = Command::new(flip());
-    let moved = flip.args(["move", "--socket"]).arg(cluster.socket(0)).args(["db", "h1"]).output().unwrap();
-    assert!(moved.status.success(), "{moved:?}");
+    flip.args(["move", "--socket"]).arg(cluster.socket(0)).args(["db", "h1"]).run().ok();
     cluster.wait_for(0, TIMEOUT, both_on("h1")).unwrap();
 }
 
@@ -479,9 +475,8 @@ fn figures_of(place: Place, rounds: usize) {
 fn output(cluster: &Cluster, line: &[&str]) -> (Option<i32>, String) {
     let mut command = Command::new(line[0]);
     command.args(&line[1..]).env("SOCKET", cluster.socket(0)).env("FLIP", flip()).stdin(Stdio::null());
-    let out = command.output().unwrap();
-    let text = [out.stdout, out.stderr].concat();
-    (out.status.code(), String::from_utf8(text).unwrap().trim_end().to_owned())
+    let out = command.run();
+    (out.code, out.text().trim_end().to_owned())
 }
 
 #[test]

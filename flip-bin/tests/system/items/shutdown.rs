@@ -1,11 +1,9 @@
 //! A daemon that is stopped takes all its items down.
 
-use flip_core::status::Status;
-use flip_tests::local::Local;
 use rustix::process::Signal;
 use serde_json::{Map, json};
 
-use crate::support::{TIMEOUT, flip};
+use crate::support::healthy;
 
 #[test]
 #[ignore = "system"]
@@ -20,9 +18,7 @@ fn a_shutdown_waits_for_hooks_that_take_turns() {
         ("hook_timeout".to_owned(), json!(3000)),
         ("cluster".to_owned(), json!({"system": {"items": system}})),
     ]);
-    let mut local = Local::prepare(flip(), 1, 0, &[], extra).unwrap();
-    local.start(0).unwrap();
-    local.until_all(1, TIMEOUT, Status::healthy);
+    let mut local = healthy(1, 0, &[], extra);
 
     local.signal(0, Signal::TERM).unwrap();
     assert!(local.wait(0).unwrap().success(), "{}", local.log(0));

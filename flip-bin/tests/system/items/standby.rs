@@ -9,25 +9,14 @@ use flip_tests::until::{until, until_ok};
 use rustix::process::Signal;
 use serde_json::{Map, json};
 
-use crate::support::{TIMEOUT, flip};
-
-/// Runs a command about the first server, and returns its exit code and its output.
-fn said(local: &Local, words: &[&str]) -> (Option<i32>, String) {
-    let out = local.command_about(0, words).output().unwrap();
-    (out.status.code(), String::from_utf8(out.stdout).unwrap())
-}
-
-/// Runs a command on a server, and returns its exit code and everything that it said.
-fn said_by(local: &Local, n: usize, words: &[&str]) -> (Option<i32>, String) {
-    let out = local.command_about(n, words).output().unwrap();
-    (out.status.code(), String::from_utf8([out.stdout, out.stderr].concat()).unwrap())
-}
+use crate::support::run::Daemons;
+use crate::support::{TIMEOUT, flip, healthy, started};
 
 /// Waits until `flip status` ends with a code and has a text.
 fn status_says(local: &Local, code: i32, text: &str) {
     until_ok("the status", TIMEOUT, || {
-        let said = said(local, &["status"]);
-        if said.0 == Some(code) && said.1.contains(text) { Ok(()) } else { Err(format!("{said:?}")) }
+        let said = local.flip(0, &["status"]);
+        if said.code == Some(code) && said.stdout.contains(text) { Ok(()) } else { Err(format!("{said:?}")) }
     });
 }
 
@@ -35,8 +24,9 @@ fn status_says(local: &Local, code: i32, text: &str) {
 /// text.
 fn nagios_says(local: &Local, code: i32, text: &str) {
     until_ok("the line for Nagios", TIMEOUT, || {
-        let said = said(local, &["status", "--nagios"]);
-        let is_right = said.0 == Some(code) && said.1.starts_with(text) && said.1.lines().count() == 1;
+        let said = local.flip(0, &["status", "--nagios"]);
+        let is_right =
+            said.code == Some(code) && said.stdout.starts_with(text) && said.stdout.lines().count() == 1;
         if is_right { Ok(()) } else { Err(format!("{said:?}")) }
     });
 }
@@ -49,7 +39,7 @@ fn nagios_can_tell_an_outage_from_a_missing_daemon() {
     let top = Map::from_iter([("cluster".to_owned(), json!({ "system": { "items": system } }))]);
     let mut local = Local::prepare(flip(), 1, 0, &[], top).unwrap();
     nagios_says(&local, 3, "FLIP UNKNOWN: ");
-    assert_eq!(said(&local, &["status", "--wait", "0"]).0, Some(2));
+    local.flip(0, &["status", "--wait", "0"]).exits(2);
 
     local.start(0).unwrap();
     nagios_says(&local, 2, "FLIP CRITICAL: not served: x is active nowhere");
@@ -66,13 +56,9 @@ fn a_cluster_that_could_not_lose_a_server_is_not_healthy() {
     let system =
         json!({ "alive": "memory_up", "down": "memory_down", "data": ["x", "y"], "checks": [check] });
     let cluster = json!({ "system": { "items": system } });
-    let mut local =
-        Local::prepare(flip(), 3, 0, &[], Map::from_iter([("cluster".to_owned(), cluster)])).unwrap();
-    (0..3).for_each(|n| local.start(n).unwrap());
-    local.until_all(3, TIMEOUT, Status::healthy);
+    let local = healthy(3, 0, &[], Map::from_iter([("cluster".to_owned(), cluster)]));
     status_says(&local, 0, "\nif one more server dies: the remaining servers take over its items\n");
-    let (code, text) = said(&local, &["status", "--wait", "30"]);
-    assert!(code == Some(0) && text.contains("\nlevel: ok "), "{text}");
+    local.flip(0, &["status", "--wait", "30"]).ok().prints("\nlevel: ok ");
     nagios_says(&local, 0, "FLIP OK: healthy");
 
     fs::write(sick("b"), "").unwrap();
@@ -84,16 +70,17 @@ fn a_cluster_that_could_not_lose_a_server_is_not_healthy() {
     let log = local.log(0);
     let came = log.lines().find(|line| line.contains("is active here") && line.contains("item=\"y\""));
     assert!(came.is_some_and(|line| line.contains("cause=\"health_check\"")), "{log}");
-    let (_, status) = said(&local, &["status"]);
+    let status = local.flip(0, &["status"]).stdout;
     let rows: Vec<_> = status.lines().filter(|line| line.contains("failing")).collect();
     assert_eq!(rows.len(), 2, "one line for each server with trouble:\n{status}");
     assert!(rows.iter().all(|row| row.contains("2 items")), "{status}");
-    let (_, metrics) = said(&local, &["metrics"]);
-    assert!(metrics.contains("flip_items_exposed{by=\"trouble\"} 2"), "{metrics}");
-    assert!(metrics.contains("\nflip_health_level 1\n"), "{metrics}");
-    assert!(said(&local, &["status", "--json"]).1.contains(r#""level":"warning""#));
+    local
+        .flip(0, &["metrics"])
+        .prints("flip_items_exposed{by=\"trouble\"} 2")
+        .prints("\nflip_health_level 1\n");
+    assert!(local.flip(0, &["status", "--json"]).stdout.contains(r#""level":"warning""#));
     nagios_says(&local, 1, "FLIP WARNING: degraded: x and y are on a");
-    assert_eq!(said(&local, &["status", "--wait", "0"]).0, Some(1));
+    local.flip(0, &["status", "--wait", "0"]).exits(1);
     // It is an event, and in the log, once it has been so for a while.
     until_ok("the log", TIMEOUT, || {
         let log = local.log(0);
@@ -106,7 +93,7 @@ fn a_cluster_that_could_not_lose_a_server_is_not_healthy() {
     status_says(&local, 0, "the remaining servers take over its items");
     // An operator wants this, so it is no trouble.
     for server in ["b", "c"] {
-        assert_eq!(said(&local, &["drain", server]).0, Some(0));
+        local.flip(0, &["drain", server]).ok();
     }
     let reasons = "(b: drained until `flip undrain b`; c: drained until `flip undrain c`)";
     status_says(
@@ -134,11 +121,7 @@ fn leased() -> Local {
         "alive": "memory_up", "down": "memory_down", "isolated": "drop", "data": ["x", "y", "z"],
     });
     let cluster = json!({ "system": { "items": system } });
-    let mut local =
-        Local::prepare(flip(), 3, 0, &[], Map::from_iter([("cluster".to_owned(), cluster)])).unwrap();
-    (0..3).for_each(|n| local.start(n).unwrap());
-    local.until_all(3, TIMEOUT, Status::healthy);
-    local
+    healthy(3, 0, &[], Map::from_iter([("cluster".to_owned(), cluster)]))
 }
 
 fn drained(status: &Status) -> Vec<&str> {
@@ -152,9 +135,7 @@ fn a_drain_says_no_while_another_server_reboots() {
     local.signal(2, Signal::TERM).unwrap();
     assert!(local.wait(2).unwrap().success());
     local.until_all(2, TIMEOUT, |status| status.members[2].state == MemberState::Left);
-    let out = local.command_about(0, &["drain", "b"]).output().unwrap();
-    let said = String::from_utf8(out.stderr).unwrap();
-    assert_eq!(out.status.code(), Some(1), "{said}");
+    let said = local.flip(0, &["drain", "b"]).exits(1).stderr;
     assert_eq!(
         said,
         "b cannot be stopped safely now: no server would hold x, y and z. Wait for c \
@@ -163,7 +144,7 @@ fn a_drain_says_no_while_another_server_reboots() {
     local.until_all(2, TIMEOUT, |status| drained(status).is_empty());
     local.start(2).unwrap();
     local.until_all(3, TIMEOUT, Status::healthy);
-    assert_eq!(said_by(&local, 1, &["drain"]).0, Some(0));
+    local.flip(1, &["drain"]).ok();
 }
 
 /// All of them have the same line in their crontab.
@@ -173,10 +154,10 @@ fn of_servers_that_drain_at_the_same_time_no_two_stop() {
     let local = leased();
     let local = &local;
     let codes: Vec<_> = thread::scope(|scope| {
-        let drains: Vec<_> = (0..3).map(|n| scope.spawn(move || said_by(local, n, &["drain"]))).collect();
+        let drains: Vec<_> = (0..3).map(|n| scope.spawn(move || local.flip(n, &["drain"]))).collect();
         drains.into_iter().map(|drain| drain.join().unwrap()).collect()
     });
-    let may_stop: Vec<_> = (0..3).filter(|n| codes[*n].0 == Some(0)).map(name).collect();
+    let may_stop: Vec<_> = (0..3).filter(|n| codes[*n].is_ok()).map(name).collect();
     assert!(may_stop.len() <= 1, "{codes:?}");
     // The others have their items again.
     local.until_all(3, TIMEOUT, |status| status.healthy() && drained(status) == may_stop);
@@ -185,9 +166,7 @@ fn of_servers_that_drain_at_the_same_time_no_two_stop() {
 #[test]
 #[ignore = "system"]
 fn the_log_alone_explains_a_failover() {
-    let mut local = Local::prepare(flip(), 3, 0, &["x", "y", "z"], Map::new()).unwrap();
-    (0..3).for_each(|n| local.start(n).unwrap());
-    local.until_all(3, TIMEOUT, Status::healthy);
+    let mut local = healthy(3, 0, &["x", "y", "z"], Map::new());
     local.kill(2).unwrap();
     // z was on c, and one of the others takes it.
     until_ok("the takeover in the log", TIMEOUT, || {
@@ -219,9 +198,7 @@ fn a_sick_former_primary_that_answers_once_gets_nothing_back() {
     let system = json!({ "alive": "memory_up", "down": "memory_down", "data": ["x"], "checks": [check] });
     let cluster = json!({ "system": { "items": system } });
     fs::write(file("primary-a"), "").unwrap();
-    let mut local =
-        Local::prepare(flip(), 3, 0, &[], Map::from_iter([("cluster".to_owned(), cluster)])).unwrap();
-    (0..3).for_each(|n| local.start(n).unwrap());
+    let local = started(3, 0, &[], Map::from_iter([("cluster".to_owned(), cluster)]));
     local.until_all(3, TIMEOUT, |status| status.live == 3 && status.items[0].wanted == ["a"]);
     fs::remove_file(file("primary-a")).unwrap();
     local.until_all(3, TIMEOUT, |status| status.items[0].unhealthy_on.len() == 3);

@@ -12,7 +12,8 @@ use flip_tests::until::until;
 use rustix::process::Signal;
 use serde_json::Map;
 
-use crate::support::{self, TIMEOUT};
+use crate::support::run::{Daemons, Run};
+use crate::support::{TIMEOUT, healthy, started};
 
 /// Sends datagrams that belong to no cluster, as fast as one thread can, until it is dropped.
 struct Flood {
@@ -50,19 +51,15 @@ impl Drop for Flood {
 #[test]
 #[ignore = "system"]
 fn a_flood_of_forgeries_holds_up_neither_tools_nor_hooks_nor_signals() {
-    let flip = support::flip();
-    let mut local = Local::prepare(flip, 3, 1, &["one", "two"], Map::new()).unwrap();
-    for n in 0..3 {
-        local.start(n).unwrap();
-    }
+    let mut local = started(3, 1, &["one", "two"], Map::new());
     let first = local.watch(0).unwrap().until(TIMEOUT, Status::healthy).unwrap();
     let flood = Flood::start(first.members[0].address.parse().unwrap());
     let mut slowest = Duration::ZERO;
     for _ in 0..10 {
         let start = Instant::now();
-        let out = local.status_command(0).arg("--json").output().unwrap();
+        let out = local.status_command(0).arg("--json").run();
         slowest = slowest.max(start.elapsed());
-        let status: Status = serde_json::from_slice(&out.stdout).unwrap();
+        let status: Status = out.json();
         assert!(!status.refused.is_empty(), "the flood is counted");
         std::thread::sleep(Duration::from_millis(100));
     }
@@ -82,23 +79,7 @@ fn a_flood_of_forgeries_holds_up_neither_tools_nor_hooks_nor_signals() {
 
 /// Starts `a` and `b` with an item each, and the arbiter `c`.
 fn cluster() -> Local {
-    let flip = support::flip();
-    let mut local = Local::prepare(flip, 3, 1, &["one", "two"], Map::new()).unwrap();
-    for n in 0..3 {
-        local.start(n).unwrap();
-    }
-    for n in 0..3 {
-        local.watch(n).unwrap().until(TIMEOUT, Status::healthy).unwrap();
-    }
-    local
-}
-
-/// Runs `flip …` for the daemon `id`. Returns the exit code, standard output and standard error.
-fn tell(local: &Local, id: &str, args: &[&str]) -> (Option<i32>, String, String) {
-    let mut command = local.command();
-    let out = command.args(args).args(["--id", id, "--state-dir"]).arg(local.state_dir()).output().unwrap();
-    let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
-    (out.status.code(), text(out.stdout), text(out.stderr))
+    healthy(3, 1, &["one", "two"], Map::new())
 }
 
 fn holders(status: &Status, item: usize) -> Vec<&str> {
@@ -110,27 +91,19 @@ fn holders(status: &Status, item: usize) -> Vec<&str> {
 fn a_drained_server_holds_nothing_until_it_is_undrained() {
     let mut local = cluster();
     let watch = local.watch(1).unwrap();
-    let (code, said, _) = tell(&local, "a", &["drain"]);
-    assert_eq!((code, said.contains("a is drained")), (Some(0), true), "{said}");
+    local.flip(0, &["drain"]).ok().prints("a is drained");
     watch.until(TIMEOUT, |s| holders(s, 0) == ["b"] && holders(s, 1) == ["b"]).unwrap();
-    let table = local.status_command(2).output().unwrap().stdout;
-    let table = String::from_utf8(table).unwrap();
-    assert!(table.contains("drained until flip undrain"), "{table}");
+    local.flip(2, &["status"]).prints("drained until flip undrain");
 
-    let (code, _, why) = tell(&local, "b", &["drain", "nobody"]);
-    assert_eq!(code, Some(1));
+    let why = local.flip(1, &["drain", "nobody"]).exits(1).stderr;
     assert!(why.starts_with("error: there is no server nobody"), "{why}");
-    let (code, _, why) = tell(&local, "b", &["confirm-released", "one"]);
-    assert_eq!(code, Some(1));
-    assert!(why.contains("one is not marked unclean"), "{why}");
+    local.flip(1, &["confirm-released", "one"]).exits(1).warns("one is not marked unclean");
 
     // Any daemon can undrain any server.
-    assert_eq!(tell(&local, "b", &["undrain", "a"]).0, Some(0));
+    local.flip(1, &["undrain", "a"]).ok();
     watch.until(TIMEOUT, |s| s.healthy() && holders(s, 0) == ["a"]).unwrap();
     local.kill(0).unwrap();
-    let (code, _, why) = tell(&local, "a", &["drain"]);
-    assert_eq!(code, Some(2));
-    assert!(why.contains("no daemon at"), "{why}");
+    local.flip(0, &["drain"]).exits(2).warns("no daemon at");
 }
 
 /// After that, only the disks know which server is drained.
@@ -138,7 +111,7 @@ fn a_drained_server_holds_nothing_until_it_is_undrained() {
 #[ignore = "system"]
 fn a_drained_server_stays_so_when_all_are_started_again() {
     let mut local = cluster();
-    assert_eq!(tell(&local, "a", &["drain"]).0, Some(0));
+    local.flip(0, &["drain"]).ok();
     let stored = || (0..3).all(|n| local.state_dir().join(["a", "b", "c"][n]).join("marks").exists());
     until("all have stored it", TIMEOUT, String::new, stored);
     for n in 0..3 {
@@ -150,7 +123,7 @@ fn a_drained_server_stays_so_when_all_are_started_again() {
     let watch = local.watch(1).unwrap();
     let status = watch.until(TIMEOUT, |s| holders(s, 0) == ["b"] && holders(s, 1) == ["b"]).unwrap();
     assert!(status.members[0].drained);
-    assert_eq!(tell(&local, "b", &["undrain", "a"]).0, Some(0));
+    local.flip(1, &["undrain", "a"]).ok();
     watch.until(TIMEOUT, |s| s.healthy() && holders(s, 0) == ["a"]).unwrap();
 }
 
@@ -167,9 +140,7 @@ fn a_twin_is_refused_and_says_where_the_other_is() {
     std::fs::write(&file, config.to_string()).unwrap();
     let mut twin = local.command();
     twin.arg("--config").arg(&file).args(["--id", "a", "--state-dir"]).arg(dir.path());
-    let out = twin.output().unwrap();
-    let told = String::from_utf8(out.stderr).unwrap();
-    assert_eq!(out.status.code(), Some(3), "{told}");
+    let told = twin.run().exits(3).stderr;
     let last = told.lines().last().unwrap();
     assert!(last.starts_with("error: server id \"a\" is already in use by the daemon at "), "{told}");
     assert!(last.contains(&known), "{known}: {told}");

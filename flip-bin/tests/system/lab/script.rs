@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::support::flip;
+use crate::support::run::Run;
 
 #[test]
 #[ignore = "system"]
@@ -14,8 +15,6 @@ fn the_example_of_the_page_runs_as_it_stands() {
     let (script, _) = rest.split_once("```").unwrap();
     let mut bash = Command::new("bash");
     bash.args(["-c", script]).current_dir(root).env("LAB_FLIP", flip());
-    let output = bash.output().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
+    let said = bash.run().ok().stdout;
     assert_eq!(said.lines().filter(|line| line.starts_with("right")).count(), 4, "{said}");
 }

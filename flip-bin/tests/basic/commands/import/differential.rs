@@ -13,6 +13,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
+use crate::support::run::Run;
 use crate::support::text;
 
 const HOSTS: [&str; 2] = ["s1", "s2"];
@@ -362,7 +363,7 @@ struct Import {
 
 impl Import {
     fn new(folder: &Path) -> Self {
-        let (code, text, notes) = super::import(folder, &["k.conf"]);
+        let Outcome { code, stdout: text, stderr: notes, .. } = super::import(folder, &["k.conf"]);
         let (comments, lines): (Vec<_>, Vec<_>) =
             text.lines().map(str::trim).partition(|line| line.starts_with("//"));
         let json = lines.join("\n").replace(",\n}", "}").replace(",\n]", "]");
@@ -411,14 +412,11 @@ impl Import {
         let run = |program: &Value, args: &[Value], event: &str, reason: &str| {
             let mut command = Command::new(word(program));
             command.args(args.iter().map(word)).current_dir(folder).env("PATH", search_path(folder));
-            command
-                .envs([("FLIP_NODE", host), ("FLIP_EVENT", event), ("FLIP_REASON", reason)])
-                .output()
-                .unwrap()
+            command.envs([("FLIP_NODE", host), ("FLIP_EVENT", event), ("FLIP_REASON", reason)]).run()
         };
         for check in list(self.setting(n, "checks")) {
             let output = run(&check["command"], list(&check["args"]), "", "");
-            let (printed, errors) = (text(&output.stdout), text(&output.stderr));
+            let (printed, errors) = (output.stdout, output.stderr);
             if let Some(at) = errors.find("watched") {
                 facts.insert(format!("link {}", &errors[at..at + 8]));
             } else if printed.starts_with("process") {
@@ -426,7 +424,7 @@ impl Import {
             } else if !printed.is_empty() {
                 let number = |key| check[key].as_u64().unwrap_or(1).to_string();
                 let timing = ["interval", "timeout", "rise", "fall"].map(number).join(" ");
-                facts.insert(format!("check {} {} {timing}", printed.trim(), output.status.success()));
+                facts.insert(format!("check {} {} {timing}", printed.trim(), output.is_ok()));
             }
         }
         let [program, args @ ..] = list(self.setting(n, "notify")) else { return facts };
@@ -438,7 +436,7 @@ impl Import {
             ("Backup", "standby", "start"),
             ("Stop", "released", "shutdown"),
         ] {
-            let printed = text(&run(program, args, event, reason).stdout);
+            let printed = run(program, args, event, reason).stdout;
             // Without a script for the stop, that for the backup state runs, and a comment says so.
             if std::mem::replace(&mut last, printed.clone()) != printed {
                 facts.extend(printed.lines().map(|line| format!("{state} {line}")));

@@ -127,3 +127,16 @@ async fn late_answers_do_not_raise_the_load() {
     assert_eq!((late.lost, late.moved), (0, 0));
     assert!(late.voter.messages <= prompt.voter.messages * 1.2, "{prompt:?}, {late:?}");
 }
+
+/// All members begin new sessions at the same moment, so their challenges cross.
+#[tokio::test(start_paused = true)]
+async fn all_owners_are_known_soon_after_a_long_stall_of_all_members() {
+    let mut scenario = Scenario::new(128, 1);
+    take(&mut scenario, "join:24").await;
+    for step in ["share:0.0001", "for:14", "wait:14"] {
+        scenario.take(step.parse().unwrap()).await.unwrap();
+    }
+
+    let after = event(&mut scenario, "wait:10").await;
+    assert!(after.known_s.unwrap() <= 2.0, "{after:?}");
+}

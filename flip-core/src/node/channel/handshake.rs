@@ -109,11 +109,11 @@ impl Ctx {
     /// message proves this node's session.
     fn challenge_at(&mut self, addr: SocketAddr, header: &PacketHeader, hello: Option<Hello>) {
         let server = header.server;
-        if !self.channel.sessions.pass_challenge_rate_limit(server, self.now) {
+        let proof = hello.map_or(Hello::NONE, |hello| hello.challenge);
+        if !self.channel.sessions.pass_challenge_rate_limit(server, proof != Hello::NONE, self.now) {
             return;
         }
 
-        let proof = hello.map_or(Hello::NONE, |hello| hello.challenge);
         // An earlier session of the sender may have proven itself, but not this one.
         let random = self.rng.random();
         let challenge = self.channel.sessions.challenge(server, random, self.now);

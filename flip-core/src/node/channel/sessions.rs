@@ -56,6 +56,8 @@ struct PeerSessions {
     challenge: SessionChallenge,
     /// When a session that had not proven itself was last answered.
     last_challenged: Option<Time>,
+    /// The same for answers that also have a proof.
+    last_proof_sent: Option<Time>,
     /// This field and the next are `challenge` and `last_challenged` for senders at other addresses
     /// than the known one. An answer to this challenge makes no session live.
     other_address_challenge: SessionChallenge,
@@ -294,8 +296,13 @@ impl Sessions {
 
     /// Applies the rate limit for challenges to unproven sessions. Returns true if one may be sent
     /// now.
-    pub(crate) fn pass_challenge_rate_limit(&mut self, server: usize, now: Time) -> bool {
-        pass_rate_limit(&mut self.peer_mut(server).last_challenged, limits::MIN_CHALLENGE_INTERVAL, now)
+    ///
+    /// A challenge that also has a proof has a limit of its own. Otherwise two new sessions whose
+    /// challenges cross would both withhold the proof, and remain unproven.
+    pub(crate) fn pass_challenge_rate_limit(&mut self, server: usize, has_proof: bool, now: Time) -> bool {
+        let peer = self.peer_mut(server);
+        let last = if has_proof { &mut peer.last_proof_sent } else { &mut peer.last_challenged };
+        pass_rate_limit(last, limits::MIN_CHALLENGE_INTERVAL, now)
     }
 
     /// Returns true if a session of this server has proven itself.

@@ -453,12 +453,14 @@ impl LanWatch {
             return None;
         }
 
-        self.track_loss();
+        // The first address is the one whose turn it is; the second is only a control.
+        let ProbeSource { address: item, is_answered } = *round.sources.first()?;
+        // The first round of a dropped item has no control, so it is silent on a good link too.
+        let explained_rounds = u32::from(!is_answered && !self.unanswered_items.contains_key(&item));
+        self.track_loss(explained_rounds);
         self.end_silence();
         self.due = round.started_at + if self.holds_items { PROBE_INTERVAL } else { IDLE_PROBE_INTERVAL };
 
-        // The first address is the one whose turn it is; the second is only a control.
-        let ProbeSource { address: item, is_answered } = *round.sources.first()?;
         if is_answered {
             self.probed_items.insert(item);
             self.unanswered_items.remove(&item);
@@ -467,7 +469,7 @@ impl LanWatch {
 
         // Only the control got an answer, so the network may be dropping this item.
         let state = self.unanswered_items.entry(item).or_insert(UnansweredItem::new(now));
-        state.count_unanswered_round(now);
+        state.count_unanswered_round(self.lossy_rounds_left > 0, now);
 
         // The item's turn lasts until it is known whether it is dropped, with faster rounds.
         if state.is_decided() {
@@ -490,8 +492,9 @@ impl LanWatch {
 
     /// Notes whether an answered round follows lost probes. The silence of a link that has just
     /// come up is no loss, and neither is that of a server that was cut off.
-    fn track_loss(&mut self) {
-        let has_lost_probes = self.silent_rounds > 0 && self.answered_since_link_up && !self.is_cut_off();
+    fn track_loss(&mut self, explained_rounds: u32) {
+        let has_lost_probes =
+            self.silent_rounds > explained_rounds && self.answered_since_link_up && !self.is_cut_off();
         if has_lost_probes {
             self.lossy_rounds_left = LOSS_FREE_ROUNDS;
         } else {

@@ -175,6 +175,22 @@ fn a_lossy_link_is_not_taken_for_a_dead_vlan() {
 }
 
 #[test]
+fn loss_is_not_taken_for_a_dropped_item_without_a_witness() {
+    for items in [vec![ip(9)], (9..74).map(ip).collect()] {
+        let lossy = Lan::new(|probe| probe.2 < 60_000 || (probe.1 == 254 && passes_lossy_link(probe)));
+        let mut lan = Lan { items, elsewhere: |_| None, ..lossy };
+        while lan.now < START + Duration::from_secs(4 * 3600) {
+            lan.step();
+            assert_eq!(lan.watch.problems().dropped, BTreeSet::new());
+        }
+    }
+
+    let mut lan = Lan::new(|probe| probe.0 == 1 && passes_lossy_link(probe));
+    lan.elsewhere = |_| None;
+    assert_eq!(lan.run(300).map(|(problem, _)| problem), Some(Problem::Dropped), "it only takes longer");
+}
+
+#[test]
 fn a_dead_vlan_is_found_later_only_while_the_link_is_lossy() {
     let lans: [(Answers, f32); 2] = [
         (|probe| probe.2 < 60_000 || (probe.2 < 300_000 && passes_lossy_link(probe)), 13.0),

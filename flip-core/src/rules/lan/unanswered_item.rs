@@ -3,7 +3,8 @@
 //! answer, although those from another address of this server do.
 //!
 //! 1. After 15 s of such rounds of probes, the item counts as *dropped*, unless another server
-//!    reaches it. A dropped item has to leave this server.
+//!    reaches it. A link that loses probes needs more rounds. A dropped item has to leave this
+//!    server.
 //! 2. It stays dropped for a backoff after it has left, so that it does not return at once.
 //! 3. If it returns, the 15 s begin anew. Each further drop doubles the backoff.
 
@@ -17,6 +18,10 @@ const UNANSWERED_ITEM_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Minimum number of unanswered rounds in that time.
 const MIN_UNANSWERED_ROUNDS: u32 = 4;
+
+/// The same on a link that has recently lost probes. There, chance silences one address for four
+/// rounds every few minutes.
+const MIN_UNANSWERED_ROUNDS_IF_LOSSY: u32 = 24;
 
 /// Backoff before an item that was dropped here may return. It runs only while no host answers for
 /// the item, because then no other server serves it either. It doubles each time.
@@ -46,14 +51,13 @@ impl UnansweredItem {
         Self { since: now, ..Self::default() }
     }
 
-    pub(super) fn count_unanswered_round(&mut self, now: Time) {
+    pub(super) fn count_unanswered_round(&mut self, is_lossy: bool, now: Time) {
         self.rounds = self.rounds.saturating_add(1);
 
-        let was_dropped = self.is_dropped;
-        self.is_dropped = !self.is_reached_by_peer
-            && self.rounds >= MIN_UNANSWERED_ROUNDS
-            && now.since(self.since) >= UNANSWERED_ITEM_TIMEOUT;
-        if self.is_dropped && !was_dropped {
+        let needed = if is_lossy { MIN_UNANSWERED_ROUNDS_IF_LOSSY } else { MIN_UNANSWERED_ROUNDS };
+        let is_overdue = self.rounds >= needed && now.since(self.since) >= UNANSWERED_ITEM_TIMEOUT;
+        if is_overdue && !self.is_decided() {
+            self.is_dropped = true;
             self.drop_count += 1;
         }
     }

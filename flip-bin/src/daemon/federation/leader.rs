@@ -168,16 +168,11 @@ impl SiteLeader {
     /// Adds the items that this cluster's config marks as `global` to the federation's catalog,
     /// each once.
     async fn publish_global_items(&self) {
-        let Ok(catalog) = self.store.cluster_node.catalog().await else { return };
         let config = self.site_node.config();
-
-        for (system, value) in catalog.global_items() {
-            let value = with_default_name(value);
-            let Some(name) = value["name"].as_str().map(str::to_owned) else { continue };
-
-            let key = (system.clone(), name.clone());
+        for (key, value) in self.own_global_items().await {
+            let (system, name) = &key;
             let is_first_attempt = self.published_items.lock().await.insert(key.clone());
-            if !is_first_attempt || has_item(&config, &system, &name) {
+            if !is_first_attempt || has_item(&config, system, name) {
                 continue;
             }
 
@@ -191,6 +186,27 @@ impl SiteLeader {
             // One item per tick: the next may need the system that this edit creates.
             return;
         }
+    }
+
+    /// Records which of this cluster's global items a new config of the federation has. Ticks are
+    /// too rare for that: an item that another site adds and an operator removes between two of
+    /// them would be published again.
+    pub(super) async fn note_published_items(&self, config: &Config) {
+        let keys = self.own_global_items().await.into_iter().map(|(key, _)| key);
+        self.published_items
+            .lock()
+            .await
+            .extend(keys.filter(|(system, name)| has_item(config, system, name)));
+    }
+
+    /// Returns the items that this cluster's config marks as `global`, with their system and name.
+    async fn own_global_items(&self) -> Vec<((String, String), Value)> {
+        let Ok(catalog) = self.store.cluster_node.catalog().await else { return Vec::new() };
+        let named = catalog.global_items().into_iter().filter_map(|(system, value)| {
+            let value = with_default_name(value);
+            Some(((system, value["name"].as_str()?.to_owned()), value))
+        });
+        named.collect()
     }
 
     /// Handles a message from another site, or from another server of this site.

@@ -20,11 +20,13 @@ use std::time::Duration;
 use flip_core::Start;
 use flip_core::catalog::{self, Catalog, FileLayer, LocalSettings, ResolvedScript};
 use flip_core::config::{self, Config, ConfigOverrides, ConfigSource, NamedScript, ScriptFileStatus};
+use flip_core::event::Event;
 use flip_core::internal::stored::{StoredFlags, StoredKeys};
-use flip_systems::flip::{NodeExit, ProgramRequest};
+use flip_systems::flip::{NodeEvent, NodeExit, ProgramRequest};
 use flip_systems::internal::clock;
 use flip_systems::{Flip, Handle, Registry};
 use serde_json::json;
+use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 
 use super::FederationHandle;
@@ -149,9 +151,11 @@ async fn run_generation(federation: &FederationHandle, cluster_node: &Handle) ->
 
     let mut running = tokio::spawn(flip.run());
     let mut ticks = pin!(tick_forever(&leader));
+    let mut config_changes = pin!(follow_config(&leader));
     loop {
         tokio::select! {
             () = &mut ticks => {}
+            () = &mut config_changes => {}
             exit = &mut running => return match exit {
                 // The federation removed this site.
                 Ok(Ok(NodeExit::Left)) => leader.store.update(StoredSiteState::leave).await,
@@ -227,6 +231,20 @@ async fn tick_forever(leader: &SiteLeader) {
     loop {
         leader.tick().await;
         tokio::time::sleep(LEADER_TICK_INTERVAL).await;
+    }
+}
+
+/// Tells the leader of each new config of the site's node. Never returns.
+async fn follow_config(leader: &SiteLeader) {
+    let mut events = leader.site_node.events();
+    loop {
+        match events.recv().await {
+            Ok(NodeEvent { event: Event::ConfigChanged { .. }, config }) => {
+                leader.note_published_items(&config).await
+            }
+            Ok(_) | Err(RecvError::Lagged(_)) => {}
+            Err(RecvError::Closed) => std::future::pending().await,
+        }
     }
 }
 

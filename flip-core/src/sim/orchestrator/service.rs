@@ -60,14 +60,17 @@ impl Orchestrator {
             return Vec::new();
         }
 
-        let Some(worker) = self.replicas.iter().find(|at| self.could_serve(**at)) else { return Vec::new() };
+        let Some(worker) = self.replicas.iter().find(|at| self.could_serve(**at, |_| true)) else {
+            return Vec::new();
+        };
         let known = self.fleet.machines[*worker].tokens();
         unheld.retain(|item| known.contains_key(*item));
         unheld.into_iter().map(str::to_owned).collect()
     }
 
-    /// Returns whether a replica has handlers, and reaches a majority of its voters.
-    fn could_serve(&self, at: usize) -> bool {
+    /// Returns whether a replica has handlers, and reaches a majority of its voters. Only machines
+    /// that are `usable` count.
+    fn could_serve(&self, at: usize, usable: impl Fn(&Machine) -> bool) -> bool {
         let (machines, cuts) = (&self.fleet.machines, &self.fleet.network.cuts);
         let worker = &machines[at];
         let Some(set) = worker.voter_set().filter(|_| worker.is_ready() && role(worker) == Role::Worker)
@@ -81,21 +84,24 @@ impl Orchestrator {
                 (&machine.name, machine.disk_id(), machine.founding())
                     == (&voter.name, voter.disk, worker.founding())
                     && !cuts.contains(&(at, other))
+                    && usable(machine)
             })
         };
         let mut groups = std::iter::once(&set.voters).chain(&set.former);
-        groups.all(|voters| voters.iter().filter(is_in_reach).count() >= majority(voters.len()))
+        usable(worker)
+            && groups.all(|voters| voters.iter().filter(is_in_reach).count() >= majority(voters.len()))
     }
 
+    /// Returns the fault without which some replica could serve, if there is one.
     fn excuse_of_outage(&self) -> Option<&'static str> {
-        let mut running = self.fleet.machines.iter().filter(|machine| machine.node.is_some());
-        let has_bad_release =
-            |machine: &Machine| machine.program.as_ref().is_some_and(|it| it.behavior.fails);
+        let machines = &self.fleet.machines;
+        let has_bad_release = |at: usize| machines[at].program.as_ref().is_some_and(|it| it.behavior.fails);
+        let mut good = self.replicas.iter().copied().filter(|at| !has_bad_release(*at));
 
-        if running.clone().any(has_bad_release) {
-            Some("an item was not served while the handlers of a bad release failed")
-        } else if running.any(Machine::is_disk_full) {
-            Some("an item was not served while a disk was full")
+        if !good.clone().any(|at| self.could_serve(at, |_| true)) {
+            Some("an item was not served while only a bad release could have")
+        } else if !good.any(|at| self.could_serve(at, |machine| !machine.is_disk_full())) {
+            Some("an item was not served while a disk that it needed was full")
         } else {
             None
         }

@@ -30,7 +30,7 @@ use crate::interface::{HostState, NodeInput};
 use crate::node::discovery::Discovery;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::partial_cut::PartialCut;
+use crate::node::items::fitness::partial_cut::PartialCut;
 use crate::node::replica::ReplicaManager;
 use crate::node::voters::VoterAgreement;
 
@@ -137,7 +137,9 @@ impl NodeParts {
                 items.on_hook_done(base, hook, result);
             }
             NodeInput::Refreshed { id, gone } => items.on_refreshed(base, id, &gone),
-            NodeInput::Checked { id, result } => items.on_check_done(base, id, result),
+            NodeInput::Checked { id, result } => {
+                items.fitness.on_check_done(base, &mut items.table, &items.assignment, id, result)
+            }
             NodeInput::Monitored { item, present } => {
                 if let Some(at) = base.cx.find_item(item) {
                     items.on_observe_result(base, at, present, now);
@@ -151,16 +153,22 @@ impl NodeParts {
 
             // The rest are findings of the systems (the handlers of items) about this host.
             NodeInput::Observed { item, present } => items.on_observed(base, item, present),
-            NodeInput::Usable { item, trouble } => items.on_link_report(base, item, trouble),
+            NodeInput::Usable { item, trouble } => {
+                items.fitness.on_link_report(base, &mut items.table, item, trouble)
+            }
             NodeInput::Declares(systems) => {
-                items.on_program_systems(base, systems);
+                items.fitness.on_program_systems(base, &mut items.table, &items.assignment, systems);
                 replica.end_participation(base);
             }
-            NodeInput::Serves { system, fault } => items.on_system_report(base, system, fault),
-            NodeInput::Preflight { item, result } => items.on_preflight(base, item, result),
+            NodeInput::Serves { system, fault } => {
+                items.fitness.on_system_report(base, &mut items.table, system, fault)
+            }
+            NodeInput::Preflight { item, result } => {
+                items.fitness.on_preflight(base, &mut items.table, item, result)
+            }
             NodeInput::Preparing { item, runs } => {
                 if let Some(at) = base.cx.find_item(item) {
-                    items.on_notify_running(base, at, runs);
+                    items.fitness.on_notify_running(base, &mut items.table, at, runs);
                 }
             }
             NodeInput::CommandFailed { item, why } => {
@@ -173,7 +181,7 @@ impl NodeParts {
                     items.on_resigned(at);
                 }
             }
-            NodeInput::Quiet { item, on } => items.on_no_arp_link(base, item, on),
+            NodeInput::Quiet { item, on } => items.host.on_no_arp_link(base, item, on),
             NodeInput::SameMac { item, with } => items.on_same_mac(base, item, with),
             NodeInput::HostHas { item, found } => items.on_host_item(base, item, found),
             NodeInput::Conflict { item, with, give_up } => items.on_conflict(base, item, with, give_up),
@@ -195,7 +203,7 @@ impl NodeParts {
         self.base.cx.timers.begin(now);
         if stalled {
             // A running health check may have missed its answer during the stall.
-            self.items.invalidate_running_checks();
+            self.items.fitness.invalidate_running_checks();
         }
         ended || stalled
     }
@@ -228,7 +236,7 @@ impl NodeParts {
             replica.apply_config(base, items);
         }
 
-        if std::mem::take(&mut items.table.has_new_placement) {
+        if items.assignment.take_has_new_placement() {
             replica.schedule_balancing(base, items);
         }
 

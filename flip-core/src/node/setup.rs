@@ -24,7 +24,7 @@ use crate::node::discovery::Discovery;
 use crate::node::gossip::Gossip;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::partial_cut::PartialCut;
+use crate::node::items::fitness::partial_cut::PartialCut;
 use crate::node::leases::NodeLeases;
 use crate::node::membership::Membership;
 use crate::node::membership::seeds::SeedDiscovery;
@@ -242,7 +242,7 @@ impl NodeParts {
         let gossip = Gossip::new(config.servers.len());
         let mut cx = Ctx::new(config, generation, seals, rng, scale, now);
 
-        cx.has_health_checks = items.health.has_checks;
+        cx.has_health_checks = items.fitness.has_checks();
         members.start(&mut cx, full_mesh);
         // A node of the library may have found an older key in its state dir. That key is dropped
         // once the node has a quorum and no server uses it; a timer repeats the check.

@@ -7,28 +7,16 @@
 //! web2     fails            fails
 //! ```
 //!
-//! Servers gossip for which items they are unfit, but have no message for single checks. So each
-//! check gets an id in the form of an item's id (`check_ids`), and a server that fails the check
-//! reports that it is unfit for that id. Older releases pass such reports on, but make none.
-//! `eligible.rs` collects the results, and calls `best_servers`.
+//! `eligible.rs` collects the results that the servers publish, and calls `best_servers`.
 
-use crate::base::id::{ItemId, ItemRef};
+use crate::base::id::ItemRef;
 use crate::config::{Model, WhenAllFail};
 
-/// Returns the ids under which servers publish an item's checks, in the order of
-/// [`Config::item_checks`], and then its link. Empty if there is nothing to compare.
-pub(crate) fn check_ids(config: &Model, at: ItemRef) -> Vec<ItemId> {
-    let system = &config.systems[at.system];
-    let item = config.item_at(at);
-    if item.policy.when_all_fail != WhenAllFail::Keep || system.checks.len() + item.checks.len() < 2 {
-        return Vec::new();
-    }
-
-    // No name of an item has a line feed, so these ids cannot be those of items.
-    let of_system = (0..system.checks.len()).map(|check| format!("\n{check}"));
-    let of_item = (0..item.checks.len()).map(|check| format!("{}\n{check}", item.name));
-    let names = of_system.chain(of_item).chain([format!("{}\nlink", item.name)]);
-    names.map(|name| ItemId::of(&system.name, &name)).collect()
+/// Returns how many results servers compare for an item: those of its checks, in the order of
+/// [`Model::item_checks`], and then that of its link. Zero if there is nothing to compare.
+pub(crate) fn compared_count(config: &Model, at: ItemRef) -> usize {
+    let checks = config.item_checks(at).count();
+    if checks >= 2 && config.item_at(at).policy.when_all_fail == WhenAllFail::Keep { checks + 1 } else { 0 }
 }
 
 /// Returns the servers that pass every check which any of them passes. `results` has the position

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 pub use self::by_health::ItemEligibility;
 use crate::base::fitness::Fitness;
-use crate::base::id::{ItemId, ItemRef};
+use crate::base::id::ItemRef;
 use crate::base::member_stage::MemberStage;
 use crate::base::time::Time;
 use crate::config::{ItemProperty, Model, ModelItem, SystemKind, WhenAllFail};
@@ -43,9 +43,9 @@ pub(crate) trait EligibilitySource {
     fn is_any_unfit(&self) -> bool;
     /// Returns the item's fitness on a server, by its checks and its link.
     fn fitness(&self, server: usize, at: ItemRef) -> Fitness;
-    /// Returns whether a server passes each of an item's checks, which have these
-    /// [ids](check_results::check_ids).
-    fn check_results(&self, server: usize, at: ItemRef, ids: &[ItemId]) -> Vec<bool>;
+    /// Returns whether a server passes each of an item's [compared](check_results::compared_count)
+    /// checks.
+    fn check_results(&self, server: usize, at: ItemRef) -> Vec<bool>;
     /// Returns whether the item's hooks failed too often on a server.
     fn is_failing(&self, server: usize, at: ItemRef) -> bool;
     /// Returns whether a server has the item, or is about to.
@@ -294,9 +294,8 @@ impl<'a, S: EligibilitySource> SystemRules<'a, S> {
             return ready;
         }
 
-        let ids = check_results::check_ids(self.config, at);
         let results: Vec<_> =
-            servers.map(|server| (server, self.cluster.check_results(server, at, &ids))).collect();
+            servers.map(|server| (server, self.cluster.check_results(server, at))).collect();
         match check_results::best_servers(&results) {
             Some(best) => (0..ready.len()).map(|server| best.binary_search(&server).is_ok()).collect(),
             None => ready,

@@ -20,6 +20,7 @@
 mod anti_affinity;
 pub(crate) mod check_results;
 pub(crate) mod eligible;
+pub(crate) mod fitness_report;
 mod home_assignment;
 mod least_loaded;
 mod placed;

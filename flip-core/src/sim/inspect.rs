@@ -7,8 +7,8 @@ use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::node::Node;
+use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::table::ItemTable;
 use crate::node::parts::NodeParts;
 use crate::sim::trace::TraceDigest;
 
@@ -42,7 +42,7 @@ impl NodeParts {
         (cx.generation, members.has_quorum, &gossip.sync, members.last_heard_and_broadcasts())
             .hash(&mut trace);
         (members.ballots(), &members.leaving, &members.cases).hash(&mut trace);
-        self.items.table.trace(&mut trace);
+        self.items.trace(&mut trace);
         trace.word(members.view.digest());
         trace.word(gossip.facts.digest());
         trace.digest()
@@ -96,7 +96,7 @@ impl NodeParts {
 
     /// True if no item is here.
     pub(crate) fn holds_nothing(&self) -> bool {
-        self.base.cx.item_refs().all(|at| self.items.item_state(at).0 == ItemState::Standby)
+        self.base.cx.item_refs().all(|at| self.items.table.item_state(at).0 == ItemState::Standby)
     }
 
     /// Returns whether the cluster continues without this server.
@@ -111,7 +111,7 @@ impl NodeParts {
 
     /// Returns the state of an item here and when it began.
     pub(crate) fn item_state(&self, at: ItemRef) -> (ItemState, Time) {
-        self.items.item_state(at)
+        self.items.table.item_state(at)
     }
 }
 
@@ -122,18 +122,19 @@ impl Node {
     }
 }
 
-impl ItemTable {
-    /// Adds the table to a digest of what a node knows, except for what follows from the config.
+impl Items {
+    /// Adds the items to a digest of what a node knows, except for what follows from the config.
     fn trace(&self, trace: &mut TraceDigest) {
-        let placed: Vec<_> = (0..self.items.len()).map(|system| self.placement(system).to_vec()).collect();
-        (&self.items, placed, self.next_hook_id, self.hooks.len()).hash(trace);
+        let Self { table, assignment, .. } = self;
+        let placed: Vec<_> =
+            (0..table.items.len()).map(|system| assignment.placement(system).to_vec()).collect();
+        (&table.items, placed, table.hooks.next_id(), table.hooks.len()).hash(trace);
         (
-            self.is_placement_pending,
-            self.facts_dirty,
-            self.facts_published_at,
-            self.own_change_affects_placement,
-            self.is_startup_done,
-            self.member_batch,
+            assignment.is_pending(),
+            table.facts_dirty,
+            table.facts_published_at,
+            table.own_change_affects_placement,
+            table.is_startup_done,
         )
             .hash(trace);
     }

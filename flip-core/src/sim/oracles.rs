@@ -9,7 +9,7 @@ use std::cell::Cell;
 use crate::config::ModelItem;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::next::ItemDemand;
+use crate::node::items::steps::next::ItemDemand;
 use crate::node::parts::NodeParts;
 use crate::node::voters::VoterAgreement;
 use crate::placement::plan::place_all;
@@ -43,6 +43,7 @@ impl NodeParts {
         self.voters.iter().for_each(VoterAgreement::validate);
         if cx.config.item_count() <= MAX_ITEMS {
             self.items.table.validate(&cx.config);
+            self.items.assignment.validate();
             leases.holder.validate(|at| cx.item_index.id(at));
             leases.voter.validate(|at| cx.item_index.id(at));
         }
@@ -64,12 +65,12 @@ impl Items {
             return;
         }
         let planned = place_all(&base.cx.config, &self.cluster_state(base, base.cx.now));
-        let host_owners = self.host_item_owners(base);
+        let host_owners = self.host.host_item_owners(base);
         for (system, planned) in planned.into_iter().enumerate() {
             let spec = &base.cx.config.systems[system];
             let is_host_owned = |item: &ModelItem| host_owners.has(item.id);
             if spec.trial || !spec.items.iter().any(is_host_owned) {
-                let placed = self.table.placement(system).to_vec();
+                let placed = self.assignment.placement(system).to_vec();
                 assert_eq!(placed, planned, "flip plan disagrees on {}", spec.name);
             }
         }
@@ -92,13 +93,14 @@ impl Items {
             // A timer gives an item its step if time alone has changed the demand.
             let demand = self.demand(base, at);
             let is_by_time = matches!(demand, ItemDemand::LeaseExpired | ItemDemand::OwnAddressLost)
-                || self.is_stranded_by_skew(base, at);
-            let is_idle_elsewhere = self.table.is_idle_in_standby(at) && !self.is_assigned_here(base, at);
+                || self.assignment.is_stranded_by_skew(base, at);
+            let is_idle_elsewhere =
+                self.table.is_idle_in_standby(at) && !self.assignment.is_assigned_here(base, at);
             assert!(
                 is_by_time || is_idle_elsewhere || self.is_at_rest(base, at, demand),
                 "{} is {:?} with the demand {demand:?}, and would get no step",
                 base.cx.config.item_at(at).name,
-                self.local_state(at),
+                self.table.local_state(at),
             );
         }
     }

@@ -95,7 +95,7 @@ impl Observer<'_> {
             let mut numbers: BTreeMap<ClassKey, usize> = BTreeMap::new();
             for (item, (definition, row)) in spec.items.iter().zip(rows).enumerate() {
                 let at = ItemRef { system, item };
-                let assigned = self.items.assigned_holders(self.base, at);
+                let assigned = self.items.assignment.assigned_holders(self.base, at);
                 let (report, since) = match *row {
                     Row::Unreported if assigned.len() <= 1 => (None, Time::ZERO),
                     Row::Reported { report, since } if assigned.len() <= 1 => (Some(report), since),
@@ -141,7 +141,8 @@ impl Observer<'_> {
 
         for &at in &self.items.table.with_local_state {
             let item = self.items.table.item(at);
-            let has_remark = item.hooks.error.is_some() || self.items.monitor_fault(self.base, at).is_some();
+            let has_remark =
+                item.hooks.error.is_some() || self.items.table.monitor_fault(self.base, at).is_some();
             if has_remark || item.state != ItemState::Standby {
                 report(at, cx.config.me, (item.state, item.since), !has_remark);
             }
@@ -161,11 +162,16 @@ impl Observer<'_> {
         let with_problem = problems
             .filter_map(|subject| subject.split_once('/').map(|(system, item)| ItemId::of(system, item)));
         let in_use = leases.commands.keys().chain(gossip.draining_connections.keys()).copied();
-        let external = Vec::from_iter(self.items.host_item_owners(self.base).items());
+        let external = Vec::from_iter(self.items.host.host_item_owners(self.base).items());
         let ids = with_problem.chain(gossip.unclean_items()).chain(in_use).chain(external);
 
-        let by_health = cx.config.checked_items().chain(self.items.items_with_faults(self.base));
-        let noted = self.items.links.noted_items().chain(ids.filter_map(|id| cx.find_item(id)));
+        let by_health = cx.config.checked_items().chain(self.items.fitness.items_with_faults(self.base));
+        let noted = self
+            .items
+            .fitness
+            .notified_items()
+            .chain(self.items.host.items_without_arp())
+            .chain(ids.filter_map(|id| cx.find_item(id)));
         by_settings.chain(by_health).chain(noted)
     }
 }

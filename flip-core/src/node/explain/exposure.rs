@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::event::ItemState;
-use crate::base::fitness::Fitness;
+use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::ItemRef;
 use crate::base::limits::AUTO_VOTER_TARGET;
 use crate::base::time::Time;
@@ -24,7 +24,6 @@ use crate::node::explain::Observer;
 use crate::node::explain::census::Census;
 use crate::node::explain::standby::StandbyObstacle;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::faults::FaultKind;
 use crate::placement::plan::{self, ClusterState, TakeoverBlocker, UnprotectedItem};
 use crate::report::hint::{join_first_names, pluralize};
 use crate::report::status::{ExposureCause, ExposureStatus};
@@ -80,7 +79,7 @@ impl Observer<'_> {
             plan::unprotected_items_given_faults(config, state, census.examined(), &is_harmless);
         // A server that is still trying to start the item is no holder to be replaced.
         unprotected.retain(|UnprotectedItem { item, holder, .. }| {
-            self.items.state_on(self.base, *holder, *item) == ItemState::Active
+            self.items.table.state_on(self.base, *holder, *item) == ItemState::Active
                 && self.items.external_owner(self.base, *item).is_none()
         });
         if unprotected.is_empty() {
@@ -133,8 +132,9 @@ impl Observer<'_> {
 
         let mut by_server: Vec<_> =
             obstacles.into_iter().map(|(server, obstacle)| (server, obstacle.reason)).collect();
-        let may_be_expected_failure =
-            by_server.iter().any(|(server, _)| self.items.may_fail_checks_as_standby(self.base, *server, at));
+        let may_be_expected_failure = by_server.iter().any(|(server, _)| {
+            self.items.fitness.may_fail_checks_as_standby(self.base, &self.items.table, *server, at)
+        });
         if may_be_expected_failure && let Some((_, last)) = by_server.last_mut() {
             last.push_str(r#"; if this is expected on a standby, set "passes_on": "one" in the check"#);
         }
@@ -310,7 +310,7 @@ impl Observer<'_> {
         for &at in census.examined().iter().filter(|at| cx.config.systems[at.system].has_script()) {
             let others = self.base.other_reporters(at).filter(|server| members.view.is_up(*server));
             for server in others.chain([cx.config.me]) {
-                let fault = self.items.fault_on(self.base, server, at);
+                let fault = self.fault_on(server, at);
                 if let Some(kind) = fault.filter(|kind| kind.is_of_active_item()) {
                     groups.entry((kind, server)).or_default().push(&cx.config.item_at(at).name);
                 }
@@ -336,9 +336,9 @@ impl Observer<'_> {
     /// Returns the items whose checks cannot tell which server is the right one.
     fn exposure_by_shared_roles(&self, now: Time) -> impl Iterator<Item = ExposureStatus> {
         let cx = &self.base.cx;
-        self.items.items_with_shared_role(now).map(|at| {
+        self.items.fitness.items_with_shared_role(now).map(|at| {
             let name = cx.config.item_at(at).name.clone();
-            let servers = join_first_names(&cx.ids(&self.items.servers_that_pass(self.base, at)));
+            let servers = join_first_names(&cx.ids(&self.items.fitness.servers_that_pass(self.base, at)));
             let text = format!(
 "{servers} each pass the role check of {name}, which only one server should; demote all but one"
 );

@@ -110,7 +110,7 @@ impl Observer<'_> {
         let others = self.base.other_reporters(at).filter(|server| members.view.is_up(*server));
         let mut holders = 0;
         for server in others.chain([cx.config.me]) {
-            let state = self.items.state_on(self.base, server, at);
+            let state = self.items.table.state_on(self.base, server, at);
             if state != ItemState::Standby {
                 *gauges.items[server].entry(state).or_default() += weight;
             }

@@ -42,7 +42,7 @@ impl Observer<'_> {
         hints.extend(cx.address_hints());
         hints.extend(self.cluster.lookup_hints(self.base));
         hints.extend(self.base.leases.clock_hints(cx, now));
-        hints.extend(self.items.own_address_hint(self.base));
+        hints.extend(self.items.host.own_address_hint(self.base));
         hints.extend(self.items.external_copy_hint(self.base));
         hints.extend(self.manual_failback_hints());
         hints.extend(self.split_brain_hints());

@@ -1,6 +1,7 @@
 //! The history of moves, with names instead of ids.
 //!
-//! `node::items::history` records the moves that this node has seen, and `flip why` shows them.
+//! `node::items::table::history` records the moves that this node has seen, and `flip why` shows
+//! them.
 
 use crate::base::event::Reason;
 use crate::base::id::ItemRef;

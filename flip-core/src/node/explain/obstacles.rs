@@ -6,14 +6,13 @@
 //! item's fitness, the kind of its fault, and the text of a problem if that server has reported
 //! one.
 
-use crate::base::fitness::Fitness;
+use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::ItemRef;
 use crate::base::time::{Time, millis};
 use crate::config::SystemKind;
 use crate::node::explain::Observer;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::faults::FaultKind;
-use crate::node::items::partial_cut::NO_QUORUM_FAULT;
+use crate::node::items::fitness::partial_cut::NO_QUORUM_FAULT;
 use crate::placement;
 use crate::report::status::CheckHealth;
 use crate::report::why::{FailedCheck, PlacementObstacle};
@@ -50,7 +49,7 @@ impl Observer<'_> {
         let mut obstacles = Vec::new();
         // These are the items with which this one must not share a server.
         for item in placement::conflicts_of(items, at.item) {
-            if self.items.assigned_holders(self.base, ItemRef { item, ..at }).contains(&server) {
+            if self.items.assignment.assigned_holders(self.base, ItemRef { item, ..at }).contains(&server) {
                 obstacles.push(PlacementObstacle::Apart { from: items[item].name.clone() });
             }
         }
@@ -64,7 +63,7 @@ impl Observer<'_> {
         if let Some(on) = gossip.unclean_on(cx, cx.item_id(at)) {
             obstacles.push(PlacementObstacle::Unclean { on: cx.server_name(on) });
         }
-        if let Some(on) = self.items.server_with_external_copy(self.base, at) {
+        if let Some(on) = self.items.host.server_with_external_copy(self.base, at) {
             obstacles.push(PlacementObstacle::HostHas { on: cx.server_name(on) });
         }
         obstacles
@@ -129,15 +128,15 @@ impl Observer<'_> {
         // An item is *unusable* here while its link has a fault or its `notify` program still runs.
         // `returns_in_ms` is set if that ends by itself, for example once a repaired link has been
         // up for long enough.
-        let unusable = if is_local { self.items.unusable_status(self.base, at, now) } else { None };
+        let unusable = if is_local { self.items.fitness.unusable_status(self.base, at, now) } else { None };
         let returns_in_ms = unusable.as_ref().and_then(|unusable| unusable.returns_in_ms);
 
-        let fault = self.items.fault_on(self.base, server, at);
+        let fault = self.fault_on(server, at);
         let fitness = match fault {
             // A failed preflight has an error to show, like a failed check.
             Some(FaultKind::Preflight) => Fitness::Unhealthy,
             Some(FaultKind::Unknown) if self.reported_problem(at, server).is_some() => Fitness::Unhealthy,
-            _ => self.items.fitness_on(self.base, server, at),
+            _ => self.items.fitness.fitness_on(self.base, server, at),
         };
 
         match fitness {
@@ -149,7 +148,7 @@ impl Observer<'_> {
                 obstacles.push(PlacementObstacle::Unproven { returns_in_ms });
             }
             Fitness::Unhealthy if is_local => {
-                let checks = self.items.check_status(at, now).into_iter();
+                let checks = self.items.fitness.check_status(at, now).into_iter();
                 let failed = checks.filter(|check| check.health == CheckHealth::Unhealthy);
                 let checks =
                     failed.map(|check| FailedCheck { check: check.check, error: check.error }).collect();

@@ -9,7 +9,7 @@ use crate::base::limits::{MAX_PLAN_COST, MAX_PLAN_EVENTS};
 use crate::base::time::Time;
 use crate::config::{Check, Model};
 use crate::node::explain::Observer;
-use crate::node::items::host_items::{MAX_LISTED_NAMES, abbreviated_list};
+use crate::node::items::host::host_items::{MAX_LISTED_NAMES, abbreviated_list};
 use crate::placement::plan::stop::{StopImpact, impact_of_stop};
 use crate::placement::plan::{self, Plan, WhatIf};
 use crate::report::hint::join_first_names;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::base::event::ItemState;
+use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::config::ReleaseMechanism;
 use crate::node::explain::Observer;
@@ -66,9 +67,10 @@ impl Observer<'_> {
     /// Returns whether the first placement is complete for the plain addresses: the items that the
     /// kernel releases by itself, and that have no commands to run before them (the key `first`).
     fn addresses_settled(&self) -> bool {
-        self.items.table.is_settled(|at| {
+        let is_plain_address = |at: ItemRef| {
             let system = &self.base.cx.config.systems[at.system];
             system.release == ReleaseMechanism::Kernel && system.items[at.item].first.is_empty()
-        })
+        };
+        !self.items.assignment.is_pending() && self.items.table.is_settled(is_plain_address)
     }
 }

@@ -6,13 +6,13 @@
 
 use std::collections::BTreeMap;
 
+use crate::base::fitness::FaultKind;
 use crate::base::id::ItemRef;
 use crate::base::limits::PLANNED_STOP_PERIOD;
 use crate::config::Check;
 use crate::node::explain::Observer;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::faults::FaultKind;
-use crate::node::items::partial_cut::NO_QUORUM_FAULT;
+use crate::node::items::fitness::partial_cut::NO_QUORUM_FAULT;
 use crate::report::status::PROBLEMS_FACT;
 use crate::rules::view::Liveness;
 
@@ -35,6 +35,11 @@ impl StandbyObstacle {
 }
 
 impl Observer<'_> {
+    /// Returns what is wrong with an item on a server; none if nothing is known against it.
+    pub(super) fn fault_on(&self, server: usize, at: ItemRef) -> Option<FaultKind> {
+        self.items.fitness.fault_on(self.base, &self.items.table, server, at)
+    }
+
     /// Returns why a server cannot take an item now, although the config allows it there.
     pub(super) fn standby_obstacle(&self, at: ItemRef, server: usize) -> StandbyObstacle {
         let Self { base, items, .. } = self;
@@ -55,7 +60,7 @@ impl Observer<'_> {
             return StandbyObstacle::fault(gossip.inactive_reasons(members, server).join(", "));
         }
 
-        let Some(kind) = items.fault_on(base, server, at) else {
+        let Some(kind) = self.fault_on(server, at) else {
             // A server that has not reported on its items since it came up may yet turn out unfit.
             let is_unknown = server != cx.config.me && gossip.current_facts(members, server).is_none();
             return StandbyObstacle::fault(if is_unknown {
@@ -68,7 +73,10 @@ impl Observer<'_> {
         let reason = self.describe_fault(at, server, kind);
         // Some checks pass on only one server at a time, such as that for a database's primary. A
         // standby is expected to fail them, so that is no fault.
-        StandbyObstacle { reason, planned: items.may_fail_checks_as_standby(base, server, at) }
+        StandbyObstacle {
+            reason,
+            planned: items.fitness.may_fail_checks_as_standby(base, &items.table, server, at),
+        }
     }
 
     /// Phrases a server's fault: first its kind, which all clients may read, and then the server's
@@ -96,7 +104,7 @@ impl Observer<'_> {
     /// Returns whether a server would take an item over although it is unhealthy there: it only
     /// lacks the role that the item follows, or its failure is over.
     pub(super) fn is_standby_although_unhealthy(&self, at: ItemRef, server: usize) -> bool {
-        match self.items.fault_on(self.base, server, at) {
+        match self.fault_on(server, at) {
             Some(FaultKind::Old) => {
                 !self.base.gossip.must_release_all(&self.base.cx, &self.base.members, server)
             }
@@ -148,7 +156,7 @@ impl Observer<'_> {
                     && item.is_none_or(|item| cx.config.item_at(*at).name == item)
             });
 
-            let mut faults = items.filter_map(|at| self.items.fault_on(self.base, server, at)).peekable();
+            let mut faults = items.filter_map(|at| self.fault_on(server, at)).peekable();
             if faults.peek().is_some() && faults.all(|kind| kind == FaultKind::Old) {
                 *text = "waits after an earlier failure".to_owned();
             }

@@ -5,14 +5,13 @@
 //! report.
 
 use crate::base::event::ItemState;
-use crate::base::fitness::Fitness;
+use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::{ItemId, ItemRef, ServerHash, ShortId};
 use crate::base::time::{Time, millis};
 use crate::config::{IsolationPolicy, ModelSystem};
 use crate::node::explain::Observer;
 use crate::node::explain::census::Census;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::faults::FaultKind;
 use crate::report::link_compat::LinkCompatState;
 use crate::report::status::{
     CaseStatus, CatalogStatus, DrainingStatus, HolderStatus, ItemStatus, MemberState, MemberStatus,
@@ -146,19 +145,25 @@ impl Observer<'_> {
             unclean_on: gossip.unclean_on(cx, id).map(name),
             retired: item.retired,
             link: self.link_status(at),
-            checks: self.items.check_status(at, now),
+            checks: self.items.fitness.check_status(at, now),
             unhealthy_on: self.unhealthy_on(at).map(name).collect(),
             failure: self.items.table.failure(at, now),
-            unusable: self.items.unusable_status(self.base, at, now),
+            unusable: self.items.fitness.unusable_status(self.base, at, now),
             announced: self.items.announcement_status(self.base, at, now),
             commands: self.base.leases.commands.get(&id).copied().unwrap_or_default(),
             older: self.draining_status(id, now),
             parked: cx.has_no_eligible_server(at),
-            wanted: self.items.assigned_holders(self.base, at).iter().map(|server| name(*server)).collect(),
+            wanted: self
+                .items
+                .assignment
+                .assigned_holders(self.base, at)
+                .iter()
+                .map(|server| name(*server))
+                .collect(),
             holders,
             silent_on: silent.into_iter().map(name).collect(),
             outside: self.items.external_owner(self.base, at),
-            outside_on: self.items.servers_with_external_copy(self.base, at).map(name).collect(),
+            outside_on: self.items.host.servers_with_external_copy(self.base, at).map(name).collect(),
             trial: system.trial,
             both: system.both,
         }
@@ -180,7 +185,7 @@ impl Observer<'_> {
         let mut holders = Vec::new();
         for server in 0..cx.config.servers.len() {
             let published = if server == cx.config.me {
-                Some(self.items.item_state(at))
+                Some(self.items.table.item_state(at))
             } else if members.view.is_up(server) && !silent.contains(&server) {
                 gossip.published_state(members, server, cx.item_id(at))
             } else {
@@ -218,12 +223,14 @@ impl Observer<'_> {
     }
 
     fn is_unhealthy(&self, at: ItemRef, server: usize) -> bool {
-        match self.items.fault_on(self.base, server, at) {
+        match self.fault_on(server, at) {
             None => false,
             Some(FaultKind::Missing) => true,
             // Its checks pass again, so its holder serves it.
-            Some(FaultKind::Old) if self.items.state_on(self.base, server, at) == ItemState::Active => false,
-            Some(_) => self.items.fitness_on(self.base, server, at) == Fitness::Unhealthy,
+            Some(FaultKind::Old) if self.items.table.state_on(self.base, server, at) == ItemState::Active => {
+                false
+            }
+            Some(_) => self.items.fitness.fitness_on(self.base, server, at) == Fitness::Unhealthy,
         }
     }
 

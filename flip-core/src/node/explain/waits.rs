@@ -13,10 +13,10 @@ use crate::base::id::ItemRef;
 use crate::base::time::{Time, millis};
 use crate::config::format_mac;
 use crate::node::explain::Observer;
-use crate::node::items::acquisition::AcquireBlocker;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::handover::ReleaseBlocker;
-use crate::node::items::next::ItemDemand;
+use crate::node::items::moves::acquisition::AcquireBlocker;
+use crate::node::items::moves::handover::ReleaseBlocker;
+use crate::node::items::steps::next::ItemDemand;
 use crate::node::membership::cases::Case;
 use crate::report::why::WaitReason;
 
@@ -49,7 +49,7 @@ impl Observer<'_> {
             if server == cx.config.me {
                 self.add_local_wait_reasons(at, now, &mut waits);
             } else if members.view.is_live(server) {
-                let state = self.items.state_on(self.base, server, at);
+                let state = self.items.table.state_on(self.base, server, at);
                 waits.push(WaitReason::NotYet { server: cx.server_name(server), state });
             }
         }
@@ -63,7 +63,9 @@ impl Observer<'_> {
         }
 
         // A node that is releasing the item is no longer active, so `still_holding` lacks it.
-        if self.items.local_state(at) == ItemState::Releasing && self.items.table.running_hook(at).is_some() {
+        if self.items.table.local_state(at) == ItemState::Releasing
+            && self.items.table.running_hook(at).is_some()
+        {
             self.add_local_wait_reasons(at, now, &mut waits);
         }
 
@@ -74,7 +76,7 @@ impl Observer<'_> {
     /// Returns whether an item is active on this server, or on another one that is up.
     fn is_active_on(&self, server: usize, at: ItemRef) -> bool {
         let is_up = server == self.base.cx.config.me || self.base.members.view.is_up(server);
-        is_up && self.items.state_on(self.base, server, at) == ItemState::Active
+        is_up && self.items.table.state_on(self.base, server, at) == ItemState::Active
     }
 
     /// Returns the reasons that come from the state of the cluster, not from a step of one server.
@@ -85,13 +87,13 @@ impl Observer<'_> {
         // more precise reason than `NobodyMay`.
         if let Some(on) = gossip.unclean_on(cx, cx.item_id(at)) {
             waits.push(WaitReason::Unclean { on: cx.server_name(on) });
-        } else if let Some(on) = self.items.server_with_external_copy(self.base, at) {
+        } else if let Some(on) = self.items.host.server_with_external_copy(self.base, at) {
             waits.push(WaitReason::HostHas { on: cx.server_name(on) });
         } else if assigned.is_empty() {
             waits.push(WaitReason::NobodyMay);
         }
 
-        if self.items.table.is_placement_pending {
+        if self.items.assignment.is_pending() {
             waits.push(WaitReason::Settling);
         }
         if !members.has_quorum && is_misplaced {
@@ -148,7 +150,7 @@ impl Observer<'_> {
     /// Adds what this node has to wait for before it can take or release an item.
     pub(crate) fn add_local_wait_reasons(&self, at: ItemRef, now: Time, waits: &mut Vec<WaitReason>) {
         if let Some((_, action)) = self.items.table.running_hook(at) {
-            let since_ms = millis(now.since(self.items.item_state(at).1));
+            let since_ms = millis(now.since(self.items.table.item_state(at).1));
             waits.push(WaitReason::HookRuns { action: action.name().to_owned(), since_ms });
             return;
         }
@@ -164,7 +166,7 @@ impl Observer<'_> {
         }
 
         let is_being_taken = self.items.demand(self.base, at) == ItemDemand::Here
-            && matches!(self.items.local_state(at), ItemState::Standby | ItemState::Acquiring);
+            && matches!(self.items.table.local_state(at), ItemState::Standby | ItemState::Acquiring);
         if is_being_taken && let Some(wait) = self.acquire_wait_reason(at, now) {
             waits.push(wait);
         }

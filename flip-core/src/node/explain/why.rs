@@ -35,8 +35,8 @@ impl Observer<'_> {
         // this node can reach.
         let is_isolated = !members.has_quorum && cx.isolation_policy(at) == IsolationPolicy::Take;
         let scope = if is_isolated { PlacementScope::ReachableServers } else { PlacementScope::LiveServers };
-        let assigned = self.items.assigned_holders(self.base, at).to_vec();
-        let home = self.items.table.home(at);
+        let assigned = self.items.assignment.assigned_holders(self.base, at).to_vec();
+        let home = self.items.assignment.home(at);
         let because = match &assigned[..] {
             [] => PlacementReason::Nobody,
             _ if system.kind == SystemKind::Replicate => PlacementReason::Replicated,
@@ -65,7 +65,7 @@ impl Observer<'_> {
             stay: spec.stay.filter(|server| home != Some(*server)).map(|server| StayExplanation {
                 server: cx.server_name(server),
                 failback: spec.policy.failback.to_string(),
-                home_in_ms: self.items.failback_remaining(self.base, at, now).map(millis),
+                home_in_ms: self.items.assignment.failback_remaining(self.base, at, now).map(millis),
             }),
             servers: self.candidate_servers(at, scope, now),
             trial: system.trial,
@@ -128,7 +128,7 @@ impl Observer<'_> {
     pub(crate) fn items_per_server(&self, system: usize) -> Vec<usize> {
         let mut loads = vec![0; self.base.cx.config.servers.len()];
         for item in 0..self.base.cx.config.systems[system].items.len() {
-            for server in self.items.assigned_holders(self.base, ItemRef { system, item }) {
+            for server in self.items.assignment.assigned_holders(self.base, ItemRef { system, item }) {
                 loads[*server] += 1;
             }
         }
@@ -152,7 +152,7 @@ impl Observer<'_> {
 
     /// Returns why an item is unhealthy on its home server, if that server is up; none otherwise.
     pub(crate) fn unfit_home_reason(&self, at: ItemRef) -> Option<Reason> {
-        let home = self.items.table.home(at)?;
+        let home = self.items.assignment.home(at)?;
         self.items.unhealthy_reason(self.base, at, home).filter(|_| self.base.members.view.is_up(home))
     }
 

@@ -55,8 +55,8 @@ pub(crate) struct SyncState {
     /// Since when all digests of other servers have differed from this node's.
     differs_since: Option<Time>,
     /// True once another server has sent all its flags, or a digest with the same flags as this
-    /// node's. Until then, `items::acquisition` waits before it takes an item from its holder,
-    /// because an operator may have drained this node while it was away.
+    /// node's. Until then, `items::moves::acquisition` waits before it takes an item from its
+    /// holder, because an operator may have drained this node while it was away.
     pub(crate) knows_flags: bool,
 }
 

@@ -8,13 +8,15 @@
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
-use crate::config::SystemKind;
+use crate::config::{Model, SystemKind};
 use crate::node::channel::ctx::Ctx;
 use crate::node::channel::history::PastMove;
 use crate::node::gossip::Gossip;
 use crate::node::membership::Membership;
+use crate::placement::fitness_report::FitnessReport;
 use crate::report::why::MoveKind;
 use crate::rules::facts::{ItemStateChanges, MemberFacts};
+use crate::rules::lease::ItemIndex;
 use crate::wire::items::FactsDelta;
 use crate::wire::message::FactsMessage;
 
@@ -47,7 +49,32 @@ impl Gossip {
             || has_new_items;
         cx.changes.fitness_changed |= unfit_changed;
         cx.changes.replaced_facts.push(server);
+        if unfit_changed {
+            self.decode_fitness(server, &cx.config, &cx.item_index);
+        }
         self.note_changed_facts(cx, server, changes);
+    }
+
+    /// Reads the fitness of a server from its stored facts.
+    pub(super) fn decode_fitness(&mut self, server: usize, config: &Model, index: &ItemIndex) {
+        let unfit = &self.facts.of(server).unfit;
+        if unfit.is_empty() {
+            self.fitness_reports.remove(&server);
+        } else {
+            let find_item = |id| index.find(id).map(|slot| index.item(slot));
+            self.fitness_reports.insert(server, FitnessReport::decode(unfit, config, find_item));
+        }
+    }
+
+    /// Returns what a server has published against itself in its current generation.
+    pub(crate) fn fitness_report(&self, members: &Membership, server: usize) -> Option<&FitnessReport> {
+        self.current_facts(members, server).and(self.fitness_reports.get(&server))
+    }
+
+    /// Returns the items against which the last facts of another server say something.
+    pub(crate) fn items_unfit_elsewhere(&self, cx: &Ctx) -> impl Iterator<Item = ItemRef> {
+        let others = self.fitness_reports.iter().filter(|(server, _)| **server != cx.config.me);
+        others.flat_map(|(_, report)| report.items.keys().copied())
     }
 
     /// Merges a delta of a server's facts. Returns false if it does not follow those that are

@@ -30,12 +30,15 @@ use crate::node::gossip::anti_entropy::SyncState;
 use crate::node::gossip::flags::FlagStore;
 use crate::node::gossip::missing::MissingFacts;
 use crate::node::gossip::script_facts::ScriptFactStore;
+use crate::placement::fitness_report::FitnessReport;
 use crate::rules::facts::FactStore;
 use crate::rules::lease::ItemIndex;
 
 /// The facts and flags of all servers, and the state of their exchange.
 pub(crate) struct Gossip {
     pub(crate) facts: FactStore,
+    /// What those facts say of fitness, by server. A server that is fit for everything has none.
+    fitness_reports: BTreeMap<usize, FitnessReport>,
     pub(crate) flags: FlagStore,
     pub(crate) scripts: ScriptFactStore,
     pub(crate) sync: SyncState,
@@ -55,6 +58,7 @@ impl Gossip {
     pub(crate) fn new(servers: usize) -> Self {
         Self {
             facts: FactStore::new(servers),
+            fitness_reports: BTreeMap::new(),
             flags: FlagStore::default(),
             scripts: ScriptFactStore::default(),
             sync: SyncState::default(),
@@ -69,6 +73,7 @@ impl Gossip {
     pub(crate) fn reindex(&mut self, to: &IndexMap, config: &Model, index: &ItemIndex) {
         let Self {
             facts,
+            fitness_reports,
             flags,
             scripts,
             sync,
@@ -96,6 +101,12 @@ impl Gossip {
         sync.reindex(to);
         missing.reindex(to);
         draining_connections.retain(|item, _| index.find(*item).is_some());
+
+        // The facts may name items that only the new config has.
+        fitness_reports.clear();
+        for server in 0..config.servers.len() {
+            self.decode_fitness(server, config, index);
+        }
     }
 
     /// Sets which servers are still draining connections of items that have moved, for the status.

@@ -32,7 +32,11 @@ impl Gossip {
     pub(crate) fn publish_own_facts(&mut self, cx: &mut Ctx, members: &Membership, update: OwnFactsUpdate) {
         // There are no deltas if more than the states of items has changed. The whole facts are
         // sent then.
+        let has_new_fitness = update.unfit != self.facts.of(cx.config.me).unfit;
         let deltas = self.facts.apply_own(cx.config.me, update, cx.now);
+        if has_new_fitness {
+            self.decode_fitness(cx.config.me, &cx.config, &cx.item_index);
+        }
         cx.facts_seq = self.facts.of(cx.config.me).seq;
         self.revision += 1;
         self.sync.facts_changed_at = cx.now;

@@ -48,7 +48,7 @@ pub(crate) struct ServerScriptFacts {
     seq: u32,
     pub(crate) facts: BTreeMap<String, String>,
     inactive: BTreeSet<String>,
-    /// True if it has had no quorum for a while; see `items::partial_cut`.
+    /// True if it has had no quorum for a while; see `items::fitness::partial_cut`.
     pub(crate) lacks_quorum: bool,
 }
 

@@ -105,7 +105,7 @@ impl SingleNode {
     }
 
     fn state(&self, item: usize) -> ItemState {
-        self.node.parts.items.local_state(ItemRef { system: 0, item })
+        self.node.parts.items.table.local_state(ItemRef { system: 0, item })
     }
 }
 

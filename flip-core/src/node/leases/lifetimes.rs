@@ -5,9 +5,10 @@
 //! - Any other address goes some time after the last refresh, if the setting `on_daemon_death`
 //!   (`System::orphan`) says so.
 //!
-//! A *refresh* sets the lifetime of an active address again, and `node::items::address_refresh`
-//! decides when. A `Lifetime` has `seconds`, which count from the system call. With a lease it also
-//! has `latest`, the last moment at which that call may be made without outliving the lease.
+//! A *refresh* sets the lifetime of an active address again, and
+//! `node::items::host::address_refresh` decides when. A `Lifetime` has `seconds`, which count from
+//! the system call. With a lease it also has `latest`, the last moment at which that call may be
+//! made without outliving the lease.
 //!
 //! A lease below 3 s is too short for such a lifetime. It is enforced by a fence, which cuts the
 //! address off at an exact time. The `Lifetime` then has `seconds: 0`, and `latest` is that time.

@@ -1,6 +1,6 @@
 //! Leases: permissions from a majority of the voters to hold an item that must never be on two
 //! servers (`"isolated": "drop"`). This module connects the pure rules of `rules::lease` to the
-//! node's messages and timers. `node::items::leased` drives it.
+//! node's messages and timers. `node::items::moves::leased` drives it.
 //!
 //! A node has two roles, and `NodeLeases` has the state of both:
 //!

@@ -1,6 +1,6 @@
 //! Tracks the servers that run a different config (config skew): briefly while a change spreads, or
 //! for longer if a server lacks a script or has not reloaded its file.
-//! [`items::config_skew`](crate::node::items::config_skew) decides who holds an item meanwhile.
+//! `items::assignment::config_skew` decides who holds an item meanwhile.
 //!
 //! Each ping and pong carries a digest of its sender's config. So the pong that proves a holder
 //! alive also shows which config it runs.

@@ -38,7 +38,7 @@ impl NodeParts {
         // answer has neither members nor flags.
         let is_whole = !state.members.is_empty();
         // Within a batch, the placement of items is computed once instead of for each member.
-        self.items.start_member_batch();
+        self.items.assignment.start_member_batch();
         for known in state.members {
             self.on_member_snapshot(from, known);
         }

@@ -91,7 +91,9 @@ impl NodeParts {
             }
 
             NodeTimer::Versions => items.choose_versions(base),
-            NodeTimer::Probation => items.advance_probation(base),
+            NodeTimer::Probation => {
+                items.fitness.advance_probation(base, &mut items.table, &items.assignment)
+            }
             NodeTimer::Fragments => cx.run_fragment_timer(),
             NodeTimer::Digest => {
                 // A digest tells a server which config this node runs. In a large cluster, the
@@ -115,9 +117,11 @@ impl NodeParts {
             NodeTimer::Lease => items.on_lease_timer(base),
             NodeTimer::Item(item) => items.on_item_timer(item, base.cx.now),
             NodeTimer::ContinueSteps => items.table.queue.allow_next_batch(),
-            NodeTimer::WarmUpEnd => items.end_warm_up(),
-            NodeTimer::Check(check) => items.on_check_timer(base, check),
-            NodeTimer::LinkRecovery => items.run_link_timer(base),
+            NodeTimer::WarmUpEnd => items.fitness.end_warm_up(&mut items.table),
+            NodeTimer::Check(check) => {
+                items.fitness.on_check_timer(base, &mut items.table, &items.assignment, check)
+            }
+            NodeTimer::LinkRecovery => items.fitness.run_link_timer(base, &mut items.table),
             NodeTimer::Stay => {
                 let stays = items.collect_stay_updates(base);
                 if !stays.is_empty() {

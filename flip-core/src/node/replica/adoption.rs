@@ -118,10 +118,10 @@ impl ReplicaManager {
             items.table.unsettled.insert(at);
         }
 
-        items.update_system_faults(base);
+        items.fitness.update_system_faults(base, &mut items.table);
         // If a system exists in several versions, it may have to wait while another one is in use.
         items.choose_versions(base);
-        items.schedule_first_checks(base, new_checks);
+        items.fitness.schedule_first_checks(base, new_checks);
         // If health checks are involved, the new config may change which items this node is fit to
         // hold, so the node publishes that again.
         if !new_checks.is_empty() || old.systems.iter().any(|system| !system.checks.is_empty()) {
@@ -131,7 +131,7 @@ impl ReplicaManager {
         base.members.join_new_servers(&mut base.cx, old, index_map);
         // A pending placement is left for later: either the first one is still to come, or more
         // servers may be declared down in a moment.
-        if !items.table.is_placement_pending {
+        if !items.assignment.is_pending() {
             items.compute_placement(base);
         }
 

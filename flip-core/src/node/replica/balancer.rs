@@ -75,7 +75,7 @@ impl ReplicaManager {
         // After a bootstrap, the first lease may begin within the startup grace.
         let knows_members = !base.members.is_in_startup_grace(cx) || base.members.view.all_up();
         let has_reliable_view = base.members.has_quorum && replica.catalog.is_complete() && knows_members;
-        if !replica.is_applied() || !has_reliable_view || items.table.is_placement_pending {
+        if !replica.is_applied() || !has_reliable_view || items.assignment.is_pending() {
             return look_again_soon(base);
         }
 
@@ -139,7 +139,7 @@ impl Balancer {
         let availability: Vec<_> =
             (0..cx.config.servers.len()).map(|server| is_available(base, server)).collect();
         for system in 0..cx.config.systems.len() {
-            let homes = items.table.placement(system).homes();
+            let homes = items.assignment.placement(system).homes();
             for item in homes.items_of(|home| !availability[home]) {
                 let id = cx.item_id(ItemRef { system, item });
                 self.former_homes.extend(homes.of(item).map(|home| (id, cx.hash_of(home))));
@@ -150,7 +150,7 @@ impl Balancer {
     /// Notes that no round is needed, and forgets the homes that have got their items back.
     fn note_all_even(&mut self, base: &mut LowerLayers, items: &Items) {
         let expects_items = |home: usize| {
-            let stage = items.stage_of(base, home);
+            let stage = items.fitness.stage_of(base, home);
             !is_available(base, home)
                 || matches!(stage, MemberStage::Probation | MemberStage::AwaitingHandover)
         };

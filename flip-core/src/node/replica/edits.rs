@@ -10,8 +10,8 @@ use crate::catalog::{FileLayer, LocalSettings, MergeScope, ResolvedScript};
 use crate::config::{ConfigSource, Severity};
 use crate::interface::{ChangeMode, ChangeOptions, CommandFailure, FailureKind};
 use crate::io::Command;
+use crate::node::items::assignment::failback::StayUpdate;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::failback::StayUpdate;
 use crate::node::replica::requester::Requester;
 use crate::node::replica::{
     AnswerAfter, EditRequest, NamedStay, Replica, ReplicaManager, RequestedChange, forgetting, join,

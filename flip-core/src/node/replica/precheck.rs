@@ -230,8 +230,8 @@ fn standing(base: &LowerLayers, wanted: &Model, at: ItemRef) -> Standing {
     }
 
     let standing_on = |server: usize| {
-        let unfit = gossip.current_facts(members, server).and_then(|facts| facts.unfit.get(&cx.item_id(at)));
-        match (base.published_state(server, at), unfit == Some(&Fitness::Unhealthy)) {
+        let fitness = gossip.fitness_report(members, server).map(|report| report.fitness(at));
+        match (base.published_state(server, at), fitness == Some(Fitness::Unhealthy)) {
             (Some(ItemState::Active), false) => Standing::Served,
             (Some(ItemState::Active), true) => Standing::Held,
             (Some(ItemState::Failing | ItemState::Unclean), _) | (_, true) => Standing::Unserved,

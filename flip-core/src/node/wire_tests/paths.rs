@@ -96,7 +96,7 @@ fn a_server_without_its_first_address_releases_only_when_no_network_is_left() {
     };
     let lets_go = |lan: &TestCluster| {
         let parts = &lan[0].parts;
-        parts.items.is_own_address_gone(&parts.base, lan.now)
+        parts.items.host.is_own_address_gone(&parts.base, lan.now)
     };
     cut(&mut lan, 0);
     lan.handle(0, NodeInput::OwnAddress { present: false });

@@ -12,8 +12,8 @@ use crate::base::id::{ItemId, ItemRef};
 use crate::base::member_stage::MemberStage;
 use crate::base::time::Time;
 use crate::config::{Model, ModelItem};
-use crate::placement::HolderList;
 use crate::placement::eligible::EligibilitySource;
+use crate::placement::{HolderList, fitness_report};
 
 /// All that placement depends on.
 #[derive(Clone, Debug)]
@@ -133,6 +133,11 @@ impl HypotheticalCluster<'_> {
     fn item_condition(&self, at: ItemRef) -> Option<&ItemCondition> {
         self.state.present.items.get(&self.config.item_at(at).id)
     }
+
+    /// Returns whether a server lists an id among those for which it is unfit.
+    fn is_listed(&self, server: usize, id: ItemId) -> bool {
+        self.state.present.items.get(&id).is_some_and(|condition| condition.unfit.contains_key(&server))
+    }
 }
 
 impl EligibilitySource for HypotheticalCluster<'_> {
@@ -153,26 +158,20 @@ impl EligibilitySource for HypotheticalCluster<'_> {
     }
 
     fn stage(&self, server: usize) -> MemberStage {
-        let items = &self.state.present.items;
-        MemberStage::from_markers(|marker| items.get(marker).is_some_and(|it| it.unfit.contains_key(&server)))
+        fitness_report::decode_stage(|id| self.is_listed(server, id))
     }
 
     fn is_any_unfit(&self) -> bool {
         let mut items = self.state.present.items.iter();
-        items.any(|(id, condition)| !condition.unfit.is_empty() && !MemberStage::is_marker(*id))
+        items.any(|(id, condition)| !condition.unfit.is_empty() && fitness_report::is_fault(*id))
     }
 
     fn fitness(&self, server: usize, at: ItemRef) -> Fitness {
         self.state.present.fitness(server, self.config.item_at(at))
     }
 
-    fn check_results(&self, server: usize, _: ItemRef, ids: &[ItemId]) -> Vec<bool> {
-        // A server publishes each failing check under an id of its own, as if it were an unfit
-        // item.
-        let items = &self.state.present.items;
-        ids.iter()
-            .map(|id| items.get(id).is_none_or(|condition| !condition.unfit.contains_key(&server)))
-            .collect()
+    fn check_results(&self, server: usize, at: ItemRef) -> Vec<bool> {
+        fitness_report::decode_check_results(self.config, at, |id| self.is_listed(server, id))
     }
 
     fn is_failing(&self, server: usize, at: ItemRef) -> bool {

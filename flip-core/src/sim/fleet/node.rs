@@ -175,6 +175,8 @@ impl Fleet {
             event,
             Event::ConfigChanged { .. }
                 | Event::QuorumSeen
+                | Event::CaseOpened { .. }
+                | Event::MemberDown { .. }
                 | Event::Isolated
                 | Event::Outside
                 | Event::CatalogInvalid { .. }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::Story;
 use super::plan::ItemKind;
 use super::truth::{Fault, FaultPeriod};
-use crate::node::items::faults::FaultKind;
+use crate::base::fitness::FaultKind;
 use crate::placement::plan::WhatIf;
 use crate::report::status::{HealthLevel, Status};
 use crate::report::summary::{Headline, HealthSummary};
@@ -52,8 +52,10 @@ impl Story {
 
             // A server whose checks pass again is a standby, but a drain waits for its hold-down.
             let parts = &node.parts;
-            let is_old =
-                |server, item| parts.items.fault_on(&parts.base, server, item) == Some(FaultKind::Old);
+            let is_old = |server, item| {
+                parts.items.fitness.fault_on(&parts.base, &parts.items.table, server, item)
+                    == Some(FaultKind::Old)
+            };
             if crate::config::Model::from(&self.config)
                 .item_refs()
                 .any(|item| (0..self.plan.workers).any(|server| is_old(server, item)))

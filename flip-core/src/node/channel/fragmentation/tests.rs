@@ -28,7 +28,7 @@ fn holders(cluster: &TestCluster) -> BTreeMap<usize, usize> {
     let mut counts = BTreeMap::new();
     for at in cluster[0].parts.base.cx.item_refs() {
         let nodes = cluster.nodes().enumerate().filter(|(node, _)| !cluster.is_cut_off(*node));
-        let holds = nodes.filter(|(_, node)| node.parts.items.item_state(at).0 == ItemState::Active);
+        let holds = nodes.filter(|(_, node)| node.parts.items.table.item_state(at).0 == ItemState::Active);
         *counts.entry(holds.count()).or_default() += 1;
     }
     counts

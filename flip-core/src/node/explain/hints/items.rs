@@ -30,7 +30,7 @@ impl Observer<'_> {
         let mut unheld: BTreeMap<(usize, Vec<usize>), Vec<usize>> = BTreeMap::new();
         for at in cx.item_refs() {
             // A holder may keep an item that belongs to a server that is down.
-            let has_server = !self.items.assigned_holders(self.base, at).is_empty()
+            let has_server = !self.items.assignment.assigned_holders(self.base, at).is_empty()
                 || self.is_active_on_reachable_server(at);
             // An item with an external owner is not missing: a host has it outside of flip.
             if cx.config.item_at(at).retired
@@ -53,7 +53,7 @@ impl Observer<'_> {
     /// Returns whether a server that answers has an item.
     fn is_active_on_reachable_server(&self, at: ItemRef) -> bool {
         let LowerLayers { cx, members, .. } = self.base;
-        if self.items.local_state(at) == ItemState::Active {
+        if self.items.table.local_state(at) == ItemState::Active {
             return true;
         }
 
@@ -151,7 +151,7 @@ impl Observer<'_> {
         self.base.cx.has_health_check(at)
             && servers
                 .iter()
-                .all(|server| self.items.fitness_on(self.base, *server, at) == Fitness::Unhealthy)
+                .all(|server| self.items.fitness.fitness_on(self.base, *server, at) == Fitness::Unhealthy)
             && !self.base.cx.config.item_checks(at).any(Check::tests_a_role)
             && !self.base.needs_lease(at)
     }
@@ -171,14 +171,15 @@ impl Observer<'_> {
     /// item's check passes only on a primary, so each fit server claims that role.
     fn split_brain_hint(&self, at: ItemRef) -> Option<OperatorHint> {
         let cx = &self.base.cx;
-        let primaries = self.items.servers_that_pass(self.base, at);
+        let primaries = self.items.fitness.servers_that_pass(self.base, at);
         if primaries.len() < 2 {
             return None;
         }
 
         let item = cx.config.item_at(at);
-        let holder =
-            primaries.iter().find(|server| self.items.state_on(self.base, **server, at) == ItemState::Active);
+        let holder = primaries
+            .iter()
+            .find(|server| self.items.table.state_on(self.base, **server, at) == ItemState::Active);
         let whereabouts = match holder.map(|holder| &cx.config.servers[*holder].id) {
             Some(holder) if item.policy.failback != Failback::Auto => {
                 format!("{} stays on {holder}", item.name)
@@ -220,7 +221,7 @@ impl Observer<'_> {
 
         // `item.stay` is the server on which the item remains after a failover, if there is one.
         let stay = &config.servers[item.stay?].id;
-        let home = &config.servers[self.items.table.home(at)?].id;
+        let home = &config.servers[self.items.assignment.home(at)?].id;
         if stay == home {
             return None;
         }

@@ -12,7 +12,7 @@ use crate::base::limits::PLANNED_STOP_PERIOD;
 use crate::base::time::Time;
 use crate::node::explain::Observer;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::partial_cut::NO_QUORUM_FAULT;
+use crate::node::items::fitness::partial_cut::NO_QUORUM_FAULT;
 use crate::report::hint::{OperatorHint, join_first_names, pluralize};
 use crate::rules::view::Liveness;
 
@@ -80,7 +80,7 @@ impl Observer<'_> {
 
         let mut hint = members.no_quorum_hint(cx)?;
         // The others may well be running, and a forced removal would then split the cluster.
-        if let Some(fault) = self.items.own_link_fault(self.base) {
+        if let Some(fault) = self.items.fitness.own_link_fault(self.base) {
             let problem = format!("no quorum, perhaps because of this server's own link: {fault}");
             let act = "repair that link first, or run `flip status` on another server";
             return Some(OperatorHint::new(problem).act(act));

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::config::{ItemList, Model};
-use crate::node::items::host_items::abbreviated_list;
+use crate::node::items::host::host_items::abbreviated_list;
 
 /// Largest number of names of one kind in a description.
 const MAX_LISTED_NAMES: usize = 4;

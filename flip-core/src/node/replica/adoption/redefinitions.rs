@@ -73,7 +73,7 @@ impl ReplicaManager {
         let is_plain_address =
             old.ip.is_some() && !system.trial && running.systems[at.system].is_same_for_hooks(system);
 
-        let is_up = items.local_state(at) == ItemState::Active || items.is_kept_outdated(base, at);
+        let is_up = items.table.local_state(at) == ItemState::Active || items.is_kept_outdated(base, at);
         self.replica.inquiries.inspects_host
             && is_plain_address
             && !is_exclusive

@@ -84,7 +84,7 @@ impl ReplicaManager {
         leases.extend_quarantine(cx, config.lease);
 
         let (checks, new_checks) = items.reindex(index_map, (old, &config), cx.now);
-        cx.has_health_checks = items.health.has_checks;
+        cx.has_health_checks = items.fitness.has_checks();
         let keeps_checks = checks.iter().enumerate().all(|(before, after)| *after == Some(before));
         if !index_map.keeps_servers() || !index_map.keeps_items() || !keeps_checks {
             cx.timers.rename(|timer| timer.reindex(index_map, &checks));

@@ -720,7 +720,12 @@ fn unchanged_checks_continue_and_new_ones_start() {
     assert!(since[0] == 0 && since[1] >= 1000, "{since:?}");
     net.run(SECOND);
     assert_eq!(
-        net[0].parts.items.check_status(crate::base::id::ItemRef { system: 0, item: 1 }, net.now).len(),
+        net[0]
+            .parts
+            .items
+            .fitness
+            .check_status(crate::base::id::ItemRef { system: 0, item: 1 }, net.now)
+            .len(),
         2
     );
 }

@@ -36,15 +36,15 @@ impl Trials {
     /// Records the trials that a new placement shows.
     pub(super) fn note_new(&mut self, base: &LowerLayers, items: &Items) {
         // The homes may still be those of the last config.
-        if items.table.is_placement_pending {
+        if items.assignment.is_pending() {
             return;
         }
 
         let cx = &base.cx;
         let systems = cx.config.systems.iter().enumerate().filter(|(_, spec)| is_balanced_in_rounds(spec));
         for (system, _) in systems {
-            let homes = items.table.placement(system).homes();
-            for item in homes.items_of(|home| items.stage_of(base, home) == MemberStage::Probation) {
+            let homes = items.assignment.placement(system).homes();
+            for item in homes.items_of(|home| items.fitness.stage_of(base, home) == MemberStage::Probation) {
                 let at = ItemRef { system, item };
                 if let Some(member) = homes.of(item).map(|home| cx.hash_of(home))
                     && let Some(former_holder) = items.table.slot(at).last_holder
@@ -61,7 +61,7 @@ impl Trials {
     pub(super) fn forget_ended(&mut self, base: &LowerLayers, items: &Items) {
         self.by_item.retain(|item, Trial { member, .. }| {
             let Some(at) = base.cx.find_item(*item) else { return false };
-            let is_running = items.table.home(at).is_some_and(|home| base.cx.hash_of(home) == *member);
+            let is_running = items.assignment.home(at).is_some_and(|home| base.cx.hash_of(home) == *member);
             is_on_probation(base, items, *member) && (is_running || !is_served(base, items, at))
         });
     }
@@ -84,13 +84,14 @@ impl Trials {
 /// A member that is down may be restarting, and would begin anew.
 fn is_on_probation(base: &LowerLayers, items: &Items, member: ServerHash) -> bool {
     let server = base.cx.server_with(member);
-    server
-        .is_some_and(|it| !base.members.view.is_up(it) || items.stage_of(base, it) == MemberStage::Probation)
+    server.is_some_and(|it| {
+        !base.members.view.is_up(it) || items.fitness.stage_of(base, it) == MemberStage::Probation
+    })
 }
 
 fn is_served(base: &LowerLayers, items: &Items, at: ItemRef) -> bool {
     let LowerLayers { cx, members, gossip, .. } = base;
-    items.table.holders(at).iter().any(|holder| {
+    items.assignment.holders(at).iter().any(|holder| {
         let published = gossip.published_state(members, *holder, cx.item_id(at));
         published
             .is_some_and(|(state, since)| state == ItemState::Active && cx.now.since(since) >= SERVED_AFTER)

@@ -19,7 +19,7 @@ use crate::base::time::Time;
 use crate::catalog::balance::{BalanceSource, Pace, is_balanced_in_rounds};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::probation::is_suspect;
+use crate::node::items::fitness::probation::is_suspect;
 use crate::rules::member_fact::{MEMBER_FACT, parse_warm_up};
 use crate::rules::view::Liveness;
 
@@ -60,7 +60,7 @@ impl BalanceSource for NodeBalanceSource<'_> {
 
     fn assignee(&self, at: ItemRef) -> Option<usize> {
         let holder = self.holder(at);
-        let Some(home) = self.items.table.home(at).filter(|home| Some(*home) != holder) else {
+        let Some(home) = self.items.assignment.home(at).filter(|home| Some(*home) != holder) else {
             return holder;
         };
         if !self.is_available(home) || self.base.published_state(home, at) != Some(ItemState::Failing) {
@@ -81,7 +81,7 @@ impl BalanceSource for NodeBalanceSource<'_> {
     }
 
     fn away_items(&self, system: usize) -> impl Iterator<Item = usize> {
-        self.items.table.placement(system).away_items()
+        self.items.assignment.placement(system).away_items()
     }
 
     fn held_since(&self, at: ItemRef) -> Option<Time> {
@@ -99,7 +99,7 @@ impl BalanceSource for NodeBalanceSource<'_> {
     }
 
     fn stage(&self, server: usize) -> MemberStage {
-        self.items.stage_of(self.base, server)
+        self.items.fitness.stage_of(self.base, server)
     }
 
     fn is_suspect(&self, server: usize) -> bool {
@@ -129,7 +129,7 @@ impl NodeBalanceSource<'_> {
     pub(super) fn max_wait(&self) -> Duration {
         // No member serves a system that waits for its first round, so that round does not wait for
         // warm-ups.
-        let is_urgent = self.items.table.awaits_homes.contains(&true);
+        let is_urgent = self.items.assignment.awaits_homes().contains(&true);
 
         match self.warm_up {
             Some(warm_up) if !is_urgent && self.has_warm_up_under_way() => MOVE_TIMEOUT + warm_up,
@@ -145,7 +145,7 @@ impl NodeBalanceSource<'_> {
 
     /// Returns the server to which an item is assigned. That server need not have the item yet.
     fn holder(&self, at: ItemRef) -> Option<usize> {
-        self.items.table.holders(at).first().copied()
+        self.items.assignment.holders(at).first().copied()
     }
 
     /// Returns whether an item is assigned to a member that warms up, and is not ready there.
@@ -153,7 +153,7 @@ impl NodeBalanceSource<'_> {
         // A system that waits for another version of itself is not served, so its items do not warm
         // up.
         let mut in_use =
-            self.base.cx.item_refs().filter(|at| !self.items.waiting_versions.contains(&at.system));
+            self.base.cx.item_refs().filter(|at| !self.items.assignment.waits_for_other_version(at.system));
         in_use.any(|at| {
             let Some(holder) = self.holder(at) else { return false };
             let is_under_way = match self.base.published_state(holder, at) {
@@ -169,7 +169,7 @@ impl NodeBalanceSource<'_> {
     /// Returns whether a round had better wait, because it would burden a cluster that is
     /// overloaded, or because further joins would make it outdated at once.
     fn expects_more_changes(&self) -> bool {
-        let (cx, table) = (&self.base.cx, &self.items.table);
+        let (cx, assignment) = (&self.base.cx, &self.items.assignment);
         let systems = cx.config.systems.iter().enumerate().filter(|(_, spec)| is_balanced_in_rounds(spec));
         let mut without_stored_home = systems.flat_map(|(system, spec)| {
             spec.items.without_home().into_iter().map(move |item| ItemRef { system, item })
@@ -178,11 +178,11 @@ impl NodeBalanceSource<'_> {
         // Without a stored home, an item's home depends on the list of members. If the item is
         // already in use, it would move with each join, so the round that stores its home cannot
         // wait.
-        if without_stored_home.any(|at| !table.awaits_homes[at.system] || !self.was_never_held(at)) {
+        if without_stored_home.any(|at| !assignment.awaits_homes()[at.system] || !self.was_never_held(at)) {
             return false;
         }
         is_large_cluster_unsettled(self.base)
-            || (table.awaits_homes.contains(&true) && should_delay_first_round(self.base))
+            || (assignment.awaits_homes().contains(&true) && should_delay_first_round(self.base))
     }
 
     /// Returns whether a server that is up still has an item of a program that placement assigns to

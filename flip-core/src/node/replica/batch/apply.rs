@@ -10,7 +10,7 @@ use crate::catalog::{
     self, Catalog, CatalogTransaction, Edit, LamportStamp, LocalSettings, ReplaceWarning, ResolvedScript,
     VoterSnapshot,
 };
-use crate::node::items::host_items::abbreviated_list;
+use crate::node::items::host::host_items::abbreviated_list;
 use crate::node::replica::admit::MAX_WARNINGS;
 use crate::node::replica::edits::read_file;
 use crate::node::replica::requester::Requester;

@@ -15,7 +15,7 @@ use crate::config::{CheckKind, Model};
 use crate::interface::HostProblem;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::outdated::Adoption;
+use crate::node::items::table::outdated::Adoption;
 use crate::node::replica::{Replica, ReplicaManager, validation};
 use crate::wire::inquiry::{Answer, Problem, ProposedChange, Question, StoredChange, Topic};
 
@@ -165,7 +165,7 @@ impl ReplicaManager {
         let Some(here) = base.cx.find_item(proposed.item_at(at).id) else { return false };
         // Retired items come last, so the others have the same position in both configs.
         let configs = [&base.cx.config, &self.adoption.wanted];
-        items.local_state(here) == ItemState::Active
+        items.table.local_state(here) == ItemState::Active
             && configs.iter().any(|config| config.has_item(here) && is_same(config, here, proposed, at))
     }
 

@@ -1,0 +1,121 @@
+//! Gives up an item that keeps failing on this server, so that another server takes it.
+//!
+//! ```text
+//!  Active ──▶ `giving_up` is set ──▶ `down` hook ──▶ Failing ──── cool-down ────▶ Standby
+//! ```
+//!
+//! The *cool-down* is the time for which the item stays `Failing`. The usual reasons to give an
+//! item up are these:
+//!
+//! - The item's hooks have failed (`hooks`).
+//! - Its *handler*, the task that a program which embeds flip runs for the item, resigns.
+//! - The command that `flip run` runs for the item keeps failing.
+//!
+//! `give_up_count` says how many times in a row the item has become `Failing` here. The row ends if
+//! `FLAP_WINDOW` passes after a cool-down without a further failure. The cool-down doubles with
+//! each time, because the only way to test a server is to give it the item, which interrupts the
+//! service. So does the shortened cool-down of an item that no other server can take.
+
+use crate::base::event::{ItemState, Reason};
+use crate::base::id::ItemRef;
+use crate::base::limits;
+use crate::base::time::Time;
+use crate::config::RUN_HANDLERS;
+use crate::node::channel::ctx::NodeTimer;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::node::items::table::local_item::CommandFailures;
+
+/// The most times that the cool-down doubles for an item that keeps failing here.
+const MAX_COOL_DOWN_DOUBLINGS: u32 = 4;
+
+impl Items {
+    /// Gives up an item at its handler's wish. That is no failure, so the cool-down is the shortest
+    /// one.
+    pub(crate) fn on_resigned(&mut self, at: ItemRef) {
+        let item = self.table.item_mut(at);
+        // A handler can also resign while its item is `Acquiring`: in the pause after a failure
+        // during its warm-up.
+        if !matches!(item.state, ItemState::Acquiring | ItemState::Active) {
+            return;
+        }
+
+        item.hooks.error = Some("the handler has resigned".into());
+        item.hooks.giving_up = true;
+        item.hooks.has_resigned = true;
+        item.hooks.give_up_count = 0;
+        self.table.schedule(at);
+    }
+
+    /// Counts a command of `flip run` that has failed right after its start. The count begins anew
+    /// after `DRIFT_WINDOW` without a failure.
+    ///
+    /// When the count reaches the setting `fall`, a *job* (an item that exists only to decide where
+    /// the command runs) is given up. An address stays, because its clients do not depend on the
+    /// command.
+    pub(crate) fn on_command_failed(&mut self, base: &LowerLayers, at: ItemRef, why: String, now: Time) {
+        let system = &base.cx.config.systems[at.system];
+        let fall = self.fitness.max_failures(base, at);
+        let item = self.table.item_mut(at);
+        let recent = item
+            .hooks
+            .command_failures
+            .take()
+            .filter(|failures| now.since(failures.last_at) < limits::DRIFT_WINDOW);
+
+        let failures = recent.map_or(0, |failures| failures.count) + 1;
+        let is_job = system.alive == RUN_HANDLERS.0;
+        if failures < fall {
+            item.hooks.command_failures = Some(CommandFailures { count: failures, last_at: now });
+        } else if is_job && item.state == ItemState::Active {
+            item.hooks.error = Some(why);
+            item.hooks.giving_up = true;
+            self.table.schedule(at);
+        }
+    }
+
+    /// Makes an item `Failing` that was given up here, once its `down` hook has succeeded. The item
+    /// goes elsewhere for a while.
+    pub(crate) fn enter_failing(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        self.set_state(base, at, ItemState::Failing, Reason::HookFailed);
+        self.fitness.schedule_probation_check(base);
+
+        let now = base.cx.now;
+        let trial_cool_down = self.fitness.trial_cool_down(base, &self.table, at);
+        let hooks = &mut self.table.item_mut(at).hooks;
+        let is_relapse = hooks.cool_down_end.is_some_and(|end| now.since(end) < limits::FLAP_WINDOW);
+        let earlier = if is_relapse { hooks.give_up_count } else { 0 };
+        hooks.give_up_count = earlier.saturating_add(1);
+
+        let cool_down = base.cx.config.systems[at.system].hooks.cool_down;
+        let pause = trial_cool_down.unwrap_or(cool_down * 2u32.pow(earlier.min(MAX_COOL_DOWN_DOUBLINGS)));
+        hooks.cool_down_end = Some(now + pause);
+        self.delay_next_hook(base, at, pause);
+    }
+
+    /// Shortens the cool-down of a `Failing` item if placement finds no other server for it. The
+    /// cool-down is meant to leave the item to another server. Without one, this server tries again
+    /// soon, and each time a little later.
+    pub(crate) fn shorten_cool_down(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        let item = self.table.item(at);
+        // After a conflict, the foreign host may still have the address.
+        if item.state != ItemState::Failing || item.reason == Reason::Conflict {
+            return;
+        }
+
+        let Some(not_before) = item.hooks.not_before else { return };
+        let pause =
+            limits::SOLE_CANDIDATE_BACKOFF * 2u32.pow(item.hooks.give_up_count.saturating_sub(1).min(12));
+        let until = item.since + pause.min(base.cx.config.systems[at.system].hooks.cool_down);
+
+        let may_take = self.may_be_taken(base, at);
+        // `not_before` is the present end of the cool-down. It stays if it is earlier anyway, if
+        // the lack of a quorum forbids taking the item, or if placement has found a server for it.
+        if until >= not_before || !may_take || !self.assignment.assigned_holders(base, at).is_empty() {
+            return;
+        }
+
+        self.table.item_mut(at).hooks.not_before = Some(until);
+        base.cx.timers.set_earlier(NodeTimer::Item(at), until);
+    }
+}

@@ -1,0 +1,53 @@
+//! The fitness of the other servers, by their own reports.
+
+use crate::base::fitness::{FaultKind, Fitness};
+use crate::base::id::ItemRef;
+use crate::base::member_stage::MemberStage;
+use crate::config::SystemKind;
+use crate::node::items::assignment::Assignment;
+use crate::node::items::base::LowerLayers;
+
+/// Returns how fit another server is for an item. A server that has published nothing in its
+/// present generation counts as fit: otherwise its restart would move items that it still has.
+pub(super) fn fitness(base: &LowerLayers, server: usize, at: ItemRef) -> Fitness {
+    if base.lacks_quorum_for(server, at) {
+        return Fitness::Unhealthy;
+    }
+    base.gossip.fitness_report(&base.members, server).map_or(Fitness::Fit, |report| report.fitness(at))
+}
+
+pub(super) fn fault(base: &LowerLayers, server: usize, at: ItemRef) -> Option<FaultKind> {
+    if base.lacks_quorum_for(server, at) {
+        return Some(FaultKind::NoQuorum);
+    }
+    base.gossip.fitness_report(&base.members, server)?.fault(at)
+}
+
+/// Returns whether another server reports that one of an item's compared checks passes.
+pub(super) fn passes(base: &LowerLayers, server: usize, at: ItemRef, check: usize) -> bool {
+    base.gossip.fitness_report(&base.members, server).is_none_or(|report| report.passes(at, check))
+}
+
+pub(super) fn stage(base: &LowerLayers, server: usize) -> MemberStage {
+    base.gossip.fitness_report(&base.members, server).map(|report| report.stage).unwrap_or_default()
+}
+
+/// Returns whether another server has published that it is fit for an item. A server that has
+/// published nothing does not count.
+pub(super) fn has_fit_peer(base: &LowerLayers, at: ItemRef) -> bool {
+    base.cx.others().any(|server| {
+        base.members.view.is_up(server)
+            && base.cx.config.takes_part(server, at.system)
+            && base.gossip.current_facts(&base.members, server).is_some()
+            && fitness(base, server, at) == Fitness::Fit
+    })
+}
+
+/// Returns whether placement assigns an item to a fit server instead of this one. That applies
+/// only to a `Shard` system, where each item has one holder. A replicated item is on every
+/// eligible server, so no peer stands in for this one.
+pub(super) fn is_placed_on_fit_peer(base: &LowerLayers, assignment: &Assignment, at: ItemRef) -> bool {
+    let mut holders = assignment.assigned_holders(base, at).iter();
+    base.cx.config.systems[at.system].kind == SystemKind::Shard
+        && holders.any(|server| *server != base.cx.config.me && fitness(base, *server, at) == Fitness::Fit)
+}

@@ -1,0 +1,13 @@
+//! The moves of items between servers: when this one may take an item, and when it lets one go.
+//!
+//! `acquisition` has the preconditions for taking an item, and `handover` those for releasing it.
+//! The other files have what they wait for: a request, a better server, a probe or a lease.
+
+pub(crate) mod acquisition;
+mod better_server;
+pub(super) mod duplicate_holders;
+pub(crate) mod handover;
+pub(super) mod handover_requests;
+pub(super) mod holder_probe;
+mod leased;
+mod leave;

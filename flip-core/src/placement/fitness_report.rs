@@ -1,0 +1,244 @@
+//! What a server publishes about its own fitness, and the form in which that travels.
+//!
+//! The facts on the wire have only one list for it: the ids of the items for which the server is
+//! unfit. Everything else travels in that list as a *marker*, an id that no item has. Older
+//! releases pass markers on, and make none. Only this file knows them:
+//!
+//! | marker | meaning |
+//! | --- | --- |
+//! | a [`FaultKind`] of a system | most of the system's unfit items have this fault |
+//! | a [`FaultKind`] of an item | this item has another fault |
+//! | a check, or an item's link | it does not pass |
+//! | a [`MemberStage`] | the member of the library is in this stage |
+
+use std::collections::BTreeMap;
+
+use crate::base::fitness::{FaultKind, Fitness};
+use crate::base::id::{ItemId, ItemRef};
+use crate::base::member_stage::MemberStage;
+use crate::config::{Model, ModelSystem};
+use crate::placement::check_results::compared_count;
+
+/// The most markers of single items in one system. Beyond that, a server publishes no kinds for the
+/// system, so that markers cannot crowd the items out of its facts.
+const MAX_ITEM_MARKERS: usize = 1_000;
+
+/// The other kinds follow from an item's state, or from a server's silence.
+const MARKED_KINDS: [FaultKind; 10] = [
+    FaultKind::Unusable,
+    FaultKind::Check,
+    FaultKind::Role,
+    FaultKind::Old,
+    FaultKind::Preflight,
+    FaultKind::Notify,
+    FaultKind::Pending,
+    FaultKind::Observe,
+    FaultKind::Missing,
+    FaultKind::Returning,
+];
+
+const STAGE_MARKERS: [(MemberStage, ItemId); 4] = [
+    (MemberStage::Probation, ItemId(0x666c_6970_7374_6701)),
+    (MemberStage::AwaitingHandover, ItemId(0x666c_6970_7374_6702)),
+    (MemberStage::Newcomer, ItemId(0x666c_6970_7374_6703)),
+    (MemberStage::Replacement, ItemId(0x666c_6970_7374_6704)),
+];
+
+/// One server's own word on its fitness.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct FitnessReport {
+    pub(crate) stage: MemberStage,
+    /// The items against which something is known there.
+    pub(crate) items: BTreeMap<ItemRef, ItemFitness>,
+}
+
+/// The fitness of one server for one item.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct ItemFitness {
+    pub(crate) fitness: Fitness,
+    pub(crate) fault: Option<FaultKind>,
+    /// Whether each of the [compared](compared_count) checks passes. Those that are left out do.
+    pub(crate) passes: Vec<bool>,
+}
+
+impl FitnessReport {
+    /// Reads the list of the wire. Ids that mean nothing under this config are left out, so a new
+    /// config needs a new call.
+    pub(crate) fn decode(
+        unfit: &BTreeMap<ItemId, Fitness>,
+        config: &Model,
+        find_item: impl Fn(ItemId) -> Option<ItemRef>,
+    ) -> Self {
+        let is_listed = |id: ItemId| unfit.contains_key(&id);
+        let kind_of = |subject| MARKED_KINDS.into_iter().find(|kind| is_listed(fault_marker(*kind, subject)));
+
+        let mut items = BTreeMap::<_, ItemFitness>::new();
+        let mut system_kinds = BTreeMap::new();
+        for (&id, &fitness) in unfit {
+            if let Some(at) = find_item(id) {
+                let of_system = system_kinds.entry(at.system).or_insert_with(|| {
+                    kind_of(system_subject(&config.systems[at.system])).unwrap_or(FaultKind::Unknown)
+                });
+                let item = items.entry(at).or_default();
+                item.fitness = fitness;
+                item.fault.get_or_insert(*of_system);
+                item.passes = decode_check_results(config, at, is_listed);
+                continue;
+            }
+
+            for kind in MARKED_KINDS {
+                // The marker of a marker is its subject.
+                if let Some(at) = find_item(fault_marker(kind, id)) {
+                    items.entry(at).or_default().fault = Some(kind);
+                }
+            }
+        }
+        Self { stage: decode_stage(is_listed), items }
+    }
+
+    /// Returns the list for the wire.
+    pub(crate) fn encode(&self, config: &Model) -> BTreeMap<ItemId, Fitness> {
+        let mut unfit = BTreeMap::new();
+        let mut faults = BTreeMap::<usize, BTreeMap<FaultKind, Vec<ItemId>>>::new();
+        for (&at, item) in &self.items {
+            let id = config.item_at(at).id;
+            if item.fitness != Fitness::Fit {
+                unfit.insert(id, item.fitness);
+            }
+            if let Some(kind) = item.fault {
+                faults.entry(at.system).or_default().entry(kind).or_default().push(id);
+            }
+            for (check, _) in item.passes.iter().enumerate().filter(|(_, passes)| !**passes) {
+                unfit.insert(check_marker(config, at, check), Fitness::Unhealthy);
+            }
+        }
+
+        for (system, by_kind) in faults {
+            let markers = fault_markers(&config.systems[system], by_kind);
+            unfit.extend(markers.into_iter().map(|marker| (marker, Fitness::Unhealthy)));
+        }
+        if let Some((_, marker)) = STAGE_MARKERS.iter().find(|(stage, _)| *stage == self.stage) {
+            unfit.insert(*marker, Fitness::Unproven);
+        }
+        unfit
+    }
+
+    pub(crate) fn fitness(&self, at: ItemRef) -> Fitness {
+        self.items.get(&at).map_or(Fitness::Fit, |item| item.fitness)
+    }
+
+    pub(crate) fn fault(&self, at: ItemRef) -> Option<FaultKind> {
+        self.items.get(&at)?.fault
+    }
+
+    /// Returns whether one of an item's [compared](compared_count) checks passes.
+    pub(crate) fn passes(&self, at: ItemRef, check: usize) -> bool {
+        self.items.get(&at).and_then(|item| item.passes.get(check)) != Some(&false)
+    }
+}
+
+/// Returns the stage of a server. This and the next two functions are for a plan, whose released
+/// input has the lists of the wire.
+pub(super) fn decode_stage(is_listed: impl Fn(ItemId) -> bool) -> MemberStage {
+    let found = STAGE_MARKERS.iter().find(|(_, marker)| is_listed(*marker));
+    found.map_or(MemberStage::Established, |(stage, _)| *stage)
+}
+
+/// Returns whether a server passes each of an item's [compared](compared_count) checks.
+pub(super) fn decode_check_results(
+    config: &Model,
+    at: ItemRef,
+    is_listed: impl Fn(ItemId) -> bool,
+) -> Vec<bool> {
+    (0..compared_count(config, at)).map(|check| !is_listed(check_marker(config, at, check))).collect()
+}
+
+/// Returns whether a listed id says that something is wrong, and not only which stage a server has.
+pub(super) fn is_fault(id: ItemId) -> bool {
+    STAGE_MARKERS.iter().all(|(_, marker)| *marker != id)
+}
+
+/// Returns the marker of one of an item's [compared](compared_count) checks.
+fn check_marker(config: &Model, at: ItemRef, check: usize) -> ItemId {
+    let (system, item) = (&config.systems[at.system], config.item_at(at));
+    // No name of an item has a line feed.
+    let name = match check.checked_sub(system.checks.len()) {
+        None => format!("\n{check}"),
+        Some(own) if own < item.checks.len() => format!("{}\n{own}", item.name),
+        Some(_) => format!("{}\nlink", item.name),
+    };
+    ItemId::of(&system.name, &name)
+}
+
+/// Returns the marker of a kind of fault, for an item or for a [whole system](system_subject).
+const fn fault_marker(kind: FaultKind, subject: ItemId) -> ItemId {
+    // Ids are hashes, so the result is as unlikely to be an item's id as any other number.
+    ItemId(subject.0 ^ (kind as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15))
+}
+
+fn system_subject(system: &ModelSystem) -> ItemId {
+    ItemId::of(&system.name, "\nfault")
+}
+
+/// Returns the markers for the faults of a system's items.
+fn fault_markers(system: &ModelSystem, mut by_kind: BTreeMap<FaultKind, Vec<ItemId>>) -> Vec<ItemId> {
+    // The marker of a system applies only to its unfit items.
+    let of_unfit = by_kind.iter().filter(|(kind, _)| !kind.is_of_active_item());
+    let commonest = of_unfit.max_by_key(|(_, items)| items.len()).map(|(kind, _)| *kind);
+
+    let mut markers = Vec::new();
+    if let Some(kind) = commonest {
+        by_kind.remove(&kind);
+        markers.push(fault_marker(kind, system_subject(system)));
+    }
+
+    let mut of_active = Vec::new();
+    for (kind, items) in by_kind {
+        let list = if kind.is_of_active_item() { &mut of_active } else { &mut markers };
+        list.extend(items.into_iter().map(|item| fault_marker(kind, item)));
+    }
+    if markers.len() > MAX_ITEM_MARKERS {
+        markers.clear();
+    }
+
+    // Without its marker, an active item would look well. Some of them are enough to raise the
+    // alarm.
+    of_active.truncate(MAX_ITEM_MARKERS);
+    markers.extend(of_active);
+    markers
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::WhenAllFail;
+    use crate::testing;
+
+    #[test]
+    fn the_markers_are_part_of_the_wire_format() {
+        let markers = MARKED_KINDS.map(|kind| fault_marker(kind, ItemId(0)).0 >> 48);
+        assert_eq!(markers, [0x9e37, 0x3c6e, 0xdaa6, 0x78dd, 0x1715, 0xb54c, 0x5384, 0xf1bb, 0x8ff3, 0x2e2a]);
+    }
+
+    #[test]
+    fn a_report_arrives_as_it_was_sent() {
+        let mut config = testing::config("ab", "a");
+        config.systems[0].items = testing::items(5);
+        config.systems[0].items[1].checks = ["/x", "/y"].map(testing::program_check).into();
+        config.systems[0].items[1].policy.when_all_fail = WhenAllFail::Keep;
+        let config = Model::from(config);
+
+        let items = [
+            (Fitness::Unhealthy, FaultKind::Check, vec![]),
+            (Fitness::Unhealthy, FaultKind::Check, vec![true, false, true]),
+            (Fitness::Unproven, FaultKind::Preflight, vec![]),
+            (Fitness::Fit, FaultKind::Observe, vec![]),
+        ];
+        let items = items.map(|(fitness, fault, passes)| ItemFitness { fitness, fault: Some(fault), passes });
+        let report =
+            FitnessReport { stage: MemberStage::Newcomer, items: config.item_refs().zip(items).collect() };
+
+        let find_item = |id| config.item_refs().find(|at| config.item_at(*at).id == id);
+        assert_eq!(FitnessReport::decode(&report.encode(&config), &config, find_item), report);
+    }
+}

@@ -5,8 +5,8 @@
 //! would wait for it for as long as the cut lasts.
 //!
 //! So a server that has reached some voters but no quorum for one lease publishes that, and those
-//! voters pass it on. It then counts as unfit for the items that it needs a quorum for, until it
-//! has one again. A server that reaches no voter at all is declared down.
+//! voters pass it on. It then counts as unfit for leased items, and for all that it does not hold,
+//! until it has a quorum again. A server that reaches no voter at all is declared down.
 
 use crate::base::coverage::reached;
 use crate::base::event::ItemState;
@@ -57,10 +57,11 @@ impl LowerLayers {
         reached!("item: a server without a quorum was passed over");
         match self.cx.isolation_policy(at) {
             IsolationPolicy::Drop => true,
-            IsolationPolicy::Keep => {
+            // With `take`, the server places the item among those that it reaches, and may leave it
+            // to one that leaves it to the server.
+            IsolationPolicy::Keep | IsolationPolicy::Take => {
                 !matches!(self.published_state(server, at), Some(ItemState::Active | ItemState::Acquiring))
             }
-            IsolationPolicy::Take => false,
         }
     }
 

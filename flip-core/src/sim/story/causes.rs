@@ -10,6 +10,7 @@ use crate::base::event::Reason;
 use crate::base::limits::FLAP_WINDOW;
 use crate::base::time::Time;
 use crate::io::HookAction;
+use crate::node::items::base::LowerLayers;
 use crate::report::why::MoveKind;
 use crate::sim::fleet::ObservedHook;
 use crate::sim::fleet::files::name_of;
@@ -308,7 +309,13 @@ impl Story {
             };
 
             let is_well = self.truth.present_on(home).all(|period| period.fault == Fault::NotPrimary);
-            if is_well && spec.kind != ItemKind::Database && !spec.has_lease {
+            // An item leaves a server in its hold-down when that of another server ends.
+            let mut nodes = self.fleet.machines.iter().filter_map(|machine| machine.node.as_ref());
+            let is_held_down = nodes.any(|node| {
+                let LowerLayers { cx, members, .. } = &node.parts.base;
+                members.hold_down_end(cx, home, cx.now) > cx.now
+            });
+            if is_well && !is_held_down && spec.kind != ItemKind::Database && !spec.has_lease {
                 history.pinned_to = Some(home);
                 self.outcome.shared_faults += 1;
             }

@@ -10,7 +10,7 @@ use flip_lab::until::{until, until_ok};
 use serde_json::{Map, Value, json};
 
 use crate::support::run::Daemons;
-use crate::support::{TIMEOUT, flip, text};
+use crate::support::{TIMEOUT, flip};
 
 /// Writes the config of some servers with the item `x` and the default profile.
 fn prepare(servers: usize) -> Local {

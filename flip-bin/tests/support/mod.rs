@@ -6,7 +6,7 @@ pub mod one;
 pub mod released;
 pub mod run;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use flip_core::status::Status;
@@ -17,6 +17,10 @@ use serde_json::{Map, Value};
 pub const FLIP: &str = env!("CARGO_BIN_EXE_flip");
 /// The timeout of every wait. Only a test that fails waits that long.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
+
+pub fn in_repository(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
+}
 
 /// Returns the program under test.
 pub fn flip() -> &'static Path {

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::{Map, json};
 
 use crate::support::run::{Outcome, Run, run};
-use crate::support::{TIMEOUT, flip, healthy, text};
+use crate::support::{TIMEOUT, flip, healthy};
 
 fn example(name: &str) -> String {
     let path: PathBuf = [env!("CARGO_MANIFEST_DIR"), "..", "examples", name, "cluster.json"].iter().collect();

@@ -5,8 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
+use crate::support::flip;
 use crate::support::run::{Outcome, Run};
-use crate::support::{flip, text};
 
 /// Addresses for documentation, so that this host is none of the servers.
 const THREE: &str = "one=198.51.100.1 two=198.51.100.2 --arbiter vote=198.51.100.3 --address 198.51.100.50";

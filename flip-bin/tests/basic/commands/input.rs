@@ -14,7 +14,7 @@ use flip_lab::until::until;
 use serde_json::{Map, Value, json};
 
 use crate::support::run::{Daemons, Outcome, Run};
-use crate::support::{TIMEOUT, flip, started, text};
+use crate::support::{TIMEOUT, flip, started};
 
 const KEY: &str = "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
 

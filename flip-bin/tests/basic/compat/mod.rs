@@ -18,7 +18,7 @@ fn every_command_and_flag_is_still_there() {
         let (name, options) = part.split_once('\n').unwrap();
         let words: Vec<_> = name.split(' ').skip(1).collect();
         let out = Command::new(flip()).args(&words).arg("--help").run();
-        let help = out.stdout;
+        let help = &out.stdout;
         let options = options.lines().map(str::trim).filter(|line| line.starts_with('-'));
         // A duration may still be a number of seconds.
         let options = options.map(|option| {

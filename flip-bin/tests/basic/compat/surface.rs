@@ -8,12 +8,11 @@ use crate::support::started;
 use flip_core::config::Profile;
 use flip_core::config::reference::{DefaultValue, Key, Values, sections};
 use flip_core::config::releases::{DOWNGRADE_TARGETS, new_keys, version_of_key};
-use flip_lab::local::Local;
 use flip_lab::until::until;
 use flip_systems::lua::{Engine, EngineSetup, Script, ScriptCall, ScriptHook, ScriptOutcome};
 use serde_json::{Map, Value, json};
 
-use super::{TIMEOUT, flip, read};
+use super::{TIMEOUT, read};
 
 const RELEASE: &str = "f5c25d62";
 
@@ -152,7 +151,7 @@ fn hooks_and_plugins_still_find_all_of_the_lua_api() {
         ("plugins".to_owned(), json!(["watch"])),
         ("cluster".to_owned(), json!({"system": {"items": {"data": ["one"]}}})),
     ]);
-    let mut local = started(1, 0, &[], extra);
+    let local = started(1, 0, &[], extra);
     let found = |name| local.log(0).contains(&format!("{name} found all"));
     until("both scripts end", TIMEOUT, || local.log(0), || found("items_up") && found("watch"));
 }

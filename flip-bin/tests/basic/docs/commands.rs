@@ -3,8 +3,8 @@
 use std::process::Command;
 
 use super::{Page, code, sentence};
+use crate::support::flip;
 use crate::support::run::Run;
-use crate::support::{flip, text};
 
 /// A command, an argument or an option, with its description.
 type Entry = [String; 2];

@@ -8,16 +8,12 @@ mod metrics;
 mod schema;
 mod scripts;
 
-use std::path::{Path, PathBuf};
+use crate::support::in_repository;
 use std::{env, fs};
 
 const WRITE_COMMAND: &str = "FLIP_WRITE_DOCS=1 scripts/test -- docs::";
 
 const SEE_GLOSSARY: &str = "The [glossary](glossary.md) explains the terms.";
-
-fn in_repository(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
-}
 
 fn read(path: &str) -> String {
     fs::read_to_string(in_repository(path)).unwrap_or_else(|error| panic!("{path}: {error}"))

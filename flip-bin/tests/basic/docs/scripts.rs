@@ -7,8 +7,8 @@ use std::path::Path;
 use std::process::Command;
 
 use super::read;
+use crate::support::flip;
 use crate::support::run::Run;
-use crate::support::{flip, text};
 
 /// Returns the blocks of a page that are in this language.
 fn blocks(page: &str, language: &str) -> Vec<String> {

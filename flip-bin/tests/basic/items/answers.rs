@@ -5,8 +5,8 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
+use crate::support::flip;
 use crate::support::run::{Outcome, Run};
-use crate::support::{flip, text};
 
 /// Returns the exit code, and all that is printed.
 fn hook_run(dir: &Path, args: &str) -> Outcome {

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use flip_core::event::ItemState;
@@ -14,7 +13,7 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 use serde_json::{Map, Value, json};
 
 use crate::support::run::{Daemons, run};
-use crate::support::{TIMEOUT, flip, started, text};
+use crate::support::{TIMEOUT, flip, in_repository, started};
 
 fn names(dir: &Path) -> BTreeSet<String> {
     let entries = std::fs::read_dir(dir).unwrap();
@@ -82,8 +81,7 @@ impl Example {
                 printed += &format!("{}\n", line.replace(self.dir.path().to_str().unwrap(), shared));
             }
         }
-        let page: PathBuf =
-            [env!("CARGO_MANIFEST_DIR"), "..", "examples", example, "expected.txt"].iter().collect();
+        let page = in_repository("examples").join(example).join("expected.txt");
         assert_eq!(printed, std::fs::read_to_string(page).unwrap());
     }
 }
@@ -149,7 +147,7 @@ fn cluster(scripts: &[(&str, &str)], extra: Value) -> (tempfile::TempDir, Local)
     }
     let mut all = extra.as_object().unwrap().clone();
     all.insert("scripts_dir".into(), json!(dir.path().to_str().unwrap()));
-    let mut local = started(3, 1, &[], all);
+    let local = started(3, 1, &[], all);
     (dir, local)
 }
 

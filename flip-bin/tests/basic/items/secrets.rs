@@ -10,7 +10,7 @@ use flip_lab::until::until;
 use serde_json::{Map, Value, json};
 
 use crate::support::run::Daemons;
-use crate::support::{TIMEOUT, flip, text};
+use crate::support::{TIMEOUT, flip};
 
 const MARK: &str = "7dK2";
 const SECRET: &str = "/7dK2+q=";

@@ -7,8 +7,8 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
+use crate::support::flip;
 use crate::support::run::Run;
-use crate::support::{flip, text};
 
 /// Begins both programs. The file `fault` has the number of the call that fails, and one such as
 /// `start-disk` has lines to run first.

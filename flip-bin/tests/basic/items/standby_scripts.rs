@@ -10,7 +10,7 @@ use flip_lab::local::Local;
 use serde_json::{Map, json};
 
 use crate::support::run::{Daemons, Outcome, Run};
-use crate::support::{TIMEOUT, flip, started, text};
+use crate::support::{TIMEOUT, flip, started};
 
 /// A server lacks its rights while a file has its name.
 const SCRIPT: &str = r#"
@@ -33,7 +33,7 @@ fn cluster(dir: &Path) -> Local {
     let system = json!({"alive": "job", "down": "job", "isolated": "keep", "data": [{"name": "x", "prefer": ["a", "b"]}]});
     let keys = [("scripts_dir", json!(dir)), ("cluster", json!({"system": {"items": system}}))];
 
-    let mut local = started(3, 0, &[], Map::from_iter(keys.map(|(key, it)| (key.into(), it))));
+    let local = started(3, 0, &[], Map::from_iter(keys.map(|(key, it)| (key.into(), it))));
     local.until_all(3, TIMEOUT, |status| status.level() == HealthLevel::Ok && holder(status) == Some("a"));
     local
 }
@@ -120,8 +120,8 @@ fn flip_check_names_the_mistakes_that_only_a_script_reveals() {
 fn a_question_that_returns_nothing_says_no_from_edition_2028_on() {
     let script = "return { alive = print, down = print, observe = function() end, check = function() end }";
     for hook in ["observe", "check"] {
-        let code = |edition| run_with(script, edition, HOOKS, &["hook", "run", "job", hook, "x"]).0;
-        assert_eq!([code(2027), code(2028)], [0, 1], "{hook}");
+        let code = |edition| run_with(script, edition, HOOKS, &["hook", "run", "job", hook, "x"]).code;
+        assert_eq!([code(2027), code(2028)], [Some(0), Some(1)], "{hook}");
     }
 }
 
@@ -151,7 +151,7 @@ fn no_program_runs_with_recorded_answers() {
 
     run("--record").ok();
     fs::remove_file(&mark).unwrap();
-    assert!(run("--answers").0 == 0 && !mark.exists());
+    assert!(run("--answers").is_ok() && !mark.exists());
 
     run_with(&script, 2028, HOOKS, &["hook", "run", "job", "alive", "x", "--answers", "/dev/zero"])
         .exits(2)

@@ -16,7 +16,7 @@ use flip_tests::until::until;
 use serde_json::json;
 
 use crate::support::run::Run;
-use crate::support::{FLIP, TIMEOUT, flip};
+use crate::support::{FLIP, TIMEOUT, flip, in_repository};
 
 /// The names and addresses of the page, and those of the lab.
 const LAB_NAMES: [(&str, &str); 8] = [
@@ -32,8 +32,7 @@ const LAB_NAMES: [(&str, &str); 8] = [
 
 /// Returns the rows of the table: what happened, and what fixes it.
 fn rows() -> Vec<(String, String)> {
-    let page =
-        fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/troubleshooting.md")).unwrap();
+    let page = fs::read_to_string(in_repository("docs/troubleshooting.md")).unwrap();
     let (_, after) = page.split_once("| what happened | what fixes it |\n| --- | --- |\n").unwrap();
     let cells = after.lines().map_while(|line| line.strip_prefix("| ")?.split_once(" | "));
     cells.map(|(mishap, fix)| (mishap.to_owned(), fix.to_owned())).collect()

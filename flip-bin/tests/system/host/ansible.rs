@@ -10,8 +10,8 @@ use flip_tests::lab::{Lab, Who, host_ip, vip};
 use flip_tests::machine::{Machine, text};
 use flip_tests::probe::{Probe, wait_held};
 
-use super::install::{PACKAGE, package, root};
-use crate::support::{TIMEOUT, flip};
+use super::install::{PACKAGE, package};
+use crate::support::{TIMEOUT, flip, in_repository};
 
 const NAMES: [&str; 5] = ["web1", "web2", "vote", "web3", "web4"];
 
@@ -30,7 +30,7 @@ impl Controller {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let copied =
-            Command::new("cp").arg("-rT").arg(root().join("examples/ansible")).arg(dir.path()).status();
+            Command::new("cp").arg("-rT").arg(in_repository("examples/ansible")).arg(dir.path()).status();
         assert!(copied.unwrap().success());
         let made =
             Command::new(flip()).args(["keygen", "--out"]).arg(dir.path().join("key")).output().unwrap();
@@ -54,7 +54,7 @@ impl Controller {
     }
 
     fn set_addresses(&self, count: usize) {
-        let example = fs::read_to_string(root().join("examples/ansible/group_vars/flip.yml")).unwrap();
+        let example = fs::read_to_string(in_repository("examples/ansible/group_vars/flip.yml")).unwrap();
         let mut variables = example.split("      - ").next().unwrap().to_owned();
         for n in 0..count {
             writeln!(variables, "      - {}", vip(n)).unwrap();

@@ -7,9 +7,8 @@ use std::process::Command;
 use flip_tests::lab::{Lab, Who, host_ip, vip};
 use flip_tests::probe::wait_held;
 
-use super::install::root;
 use crate::support::run::{Outcome, Run};
-use crate::support::{TIMEOUT, flip};
+use crate::support::{TIMEOUT, flip, in_repository};
 
 /// Runs `flip init` on the first of two hosts. Returns what it has said, and the config.
 fn init(lab: &Lab, config: &Path) -> (String, String) {
@@ -62,7 +61,7 @@ fn two_servers_get_a_gateway_that_answers_as_their_witness_and_fail_over() {
 #[ignore = "interop"]
 fn docker_compose_accepts_the_example() {
     let mut compose = Command::new("docker-compose");
-    compose.arg("--file").arg(root().join("examples/container/compose.yaml"));
+    compose.arg("--file").arg(in_repository("examples/container/compose.yaml"));
     let Outcome { stdout: resolved, stderr, .. } =
         compose.env("COMPOSE_PROFILES", "init,holder,voter").arg("config").run().ok();
     assert_eq!(stderr, "");

@@ -2,7 +2,7 @@
 //! machines with a systemd of their own.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -12,13 +12,9 @@ use flip_tests::probe::{Holders, wait_held};
 use flip_tests::until::until;
 use rustix::fs::{FlockOperation, flock};
 
-use crate::support::{TIMEOUT, flip};
+use crate::support::{TIMEOUT, flip, in_repository};
 
 pub const PACKAGE: &str = concat!("flip-cluster_", env!("CARGO_PKG_VERSION"), "_amd64.deb");
-
-pub fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
-}
 
 /// Returns the Debian package of the tested program, or the one that `FLIP_PACKAGE` names.
 pub fn package() -> Vec<u8> {
@@ -45,7 +41,7 @@ fn make_package() -> Vec<u8> {
     // The symbols are some hundred megabytes.
     let stripped = Command::new("strip").arg("-o").arg(&program).arg(flip()).status();
     assert!(stripped.is_ok_and(|status| status.success()), "strip");
-    let mut command = Command::new(root().join("scripts/package"));
+    let mut command = Command::new(in_repository("scripts/package"));
     command.arg("--program").arg(&program).arg("--output").arg(dir.path());
     let out = command.env("DPKG_DEB_COMPRESSOR_TYPE", "none").output().unwrap();
     assert!(out.status.success(), "{}", text(&out));
@@ -55,7 +51,7 @@ fn make_package() -> Vec<u8> {
 /// Returns the blocks of code in a section of a page, without their indent, and with the addresses
 /// of the lab.
 fn typed(page: &str, section: &str) -> Vec<String> {
-    let page = fs::read_to_string(root().join(page)).unwrap();
+    let page = fs::read_to_string(in_repository(page)).unwrap();
     let (_, after) = page.split_once(&format!("## {section}\n")).expect("the section");
     let section = after.split("\n## ").next().unwrap();
     let blocks = section.split("```").skip(1).step_by(2);

@@ -2,7 +2,6 @@
 //! a systemd of their own: a cron job, a worker, a consumer of a queue, and PostgreSQL with its address.
 
 use std::fs;
-use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
@@ -13,7 +12,7 @@ use flip_tests::services::UNITS;
 use flip_tests::until::until;
 use serde_json::{Value, json};
 
-use crate::support::{self, TIMEOUT};
+use crate::support::{self, TIMEOUT, in_repository};
 
 const NAMES: [&str; 3] = ["web1", "web2", "vote"];
 
@@ -26,17 +25,13 @@ beat & (setsid bash -c "$(declare -f beat); beat" &)
 beat
 "#;
 
-fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
-}
-
 /// Returns the blocks of code under a heading of the page.
 fn blocks(heading: &str) -> Vec<String> {
     blocks_of("docs/run.md", heading)
 }
 
 fn blocks_of(page: &str, heading: &str) -> Vec<String> {
-    let page = fs::read_to_string(root().join(page)).unwrap();
+    let page = fs::read_to_string(in_repository(page)).unwrap();
     let (_, after) = page.split_once(&format!("# {heading}\n")).expect("the heading");
     let section = after.split("\n## ").next().unwrap().split("\n### ").next().unwrap();
     let blocks = section.split("\n```").skip(1).step_by(2);
@@ -137,7 +132,7 @@ fn the_examples_of_the_page_work_as_they_are_typed() {
     let stripped = Command::new("strip").arg("-o").arg(&flip).arg(support::flip()).status();
     assert!(stripped.is_ok_and(|status| status.success()), "strip");
     let flip = fs::read(flip).unwrap();
-    let unit = |name: &str| fs::read(root().join("examples/systemd").join(name)).unwrap();
+    let unit = |name: &str| fs::read(in_repository("examples/systemd").join(name)).unwrap();
 
     let lab = Lab::new(3).unwrap();
     let boot = |(n, name): (usize, &&str)| Some(Machine::boot(&lab, n, name).unwrap());

@@ -13,8 +13,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use crate::support::run::Run;
-use crate::support::text;
+use crate::support::run::{Outcome, Run};
 
 const HOSTS: [&str; 2] = ["s1", "s2"];
 
@@ -416,7 +415,7 @@ impl Import {
         };
         for check in list(self.setting(n, "checks")) {
             let output = run(&check["command"], list(&check["args"]), "", "");
-            let (printed, errors) = (output.stdout, output.stderr);
+            let (printed, errors) = (&output.stdout, &output.stderr);
             if let Some(at) = errors.find("watched") {
                 facts.insert(format!("link {}", &errors[at..at + 8]));
             } else if printed.starts_with("process") {

@@ -75,7 +75,8 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
     }
 
     fn fitness(&self, server: usize, at: ItemRef) -> Fitness {
-        if self.base.cx.has_health_check(at) && awaits_first_facts(self.base, server) {
+        let is_starting = self.base.cx.has_health_check(at) && awaits_first_facts(self.base, server);
+        if is_starting && !self.base.lacks_quorum_for(server, at) {
             // The server counts as warming up, so that placement waits for its first results.
             return Fitness::Young;
         }

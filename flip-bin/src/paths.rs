@@ -256,8 +256,8 @@ fn no_daemon_message(args: &StateArgs, dir: &Path) -> String {
     let alternative =
         if args.state_dir.is_none() && !is_root { format!(" or {ROOT_STATE_DIR}") } else { String::new() };
     format!(
-        "no daemon is running with the state dir {}{alternative} (start one with `flip --config FILE`, or \
-         specify the socket with --socket)",
+        "no daemon is running with the state dir {}{alternative} (start one with `systemctl start flip` or \
+         `flip --config FILE`; `flip init` writes a first config, and --socket names another daemon)",
         dir.display()
     )
 }

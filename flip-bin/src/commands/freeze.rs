@@ -34,5 +34,9 @@ fn operator_name() -> String {
     let name = ["SUDO_USER", "USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok());
     let host = rustix::system::uname();
     let host = host.nodename().to_string_lossy();
-    format!("{} on {host}", name.filter(|name| !name.is_empty()).unwrap_or_else(|| "somebody".to_owned()))
+    let by_id = || match rustix::process::geteuid() {
+        user if user.is_root() => "root".to_owned(),
+        user => format!("user {}", user.as_raw()),
+    };
+    format!("{} on {host}", name.filter(|name| !name.is_empty()).unwrap_or_else(by_id))
 }

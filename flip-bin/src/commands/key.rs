@@ -1,8 +1,7 @@
 //! `flip key` and `flip keygen`: make, list and change the keys that encrypt the cluster's traffic.
 //!
-//! A cluster can know several keys. Servers encrypt with one of them (it "seals"), and decrypt with
-//! all (the others only "open"). So a key is replaced without an outage by `add`, `use` and
-//! `remove`.
+//! A cluster can know several keys. Servers encrypt with the active one, and decrypt with all. So a
+//! key is replaced without an outage by `add`, `use` and `remove`.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -91,7 +90,7 @@ fn list(args: &InspectArgs) -> Outcome {
 fn table(keys: &[KeyStatus], servers: usize) -> String {
     let mut text = String::from("KEY  USE     CONFIG  KNOWN TO\n");
     for key in keys {
-        let used = if key.in_use { "seals" } else { "opens" };
+        let used = if key.in_use { "active" } else { "spare" };
         let config = if key.in_config { "yes" } else { "no" };
         let known = if key.servers.len() == servers { "all".to_owned() } else { key.servers.join(", ") };
         text.push_str(&format!("{:<4} {used:<7} {config:<7} {known}\n", key.id));
@@ -114,7 +113,7 @@ mod tests {
         let table = table(&[key("7f", true, &["a", "b", "c"]), key("01", false, &["a", "c"])], 3);
         assert_eq!(
             table,
-            "KEY  USE     CONFIG  KNOWN TO\n7f   seals   yes     all\n01   opens   no      a, c\n"
+            "KEY  USE     CONFIG  KNOWN TO\n7f   active  yes     all\n01   spare   no      a, c\n"
         );
     }
 }

@@ -69,10 +69,13 @@ async fn unfreeze_at_expiry(node: &Handle) {
 
 /// Returns the hint about a freeze for `flip status`.
 pub fn hint(frozen: &ClusterFreeze, checks_pause: bool, now_ms: u64) -> OperatorHint {
-    let since = format_minutes(now_ms.saturating_sub(frozen.since_ms));
+    let when = match now_ms.saturating_sub(frozen.since_ms) {
+        0..60_000 => "just now".to_owned(),
+        age => format!("{} ago", format_minutes(age)),
+    };
     let left = frozen.until_ms.map(|until| until.saturating_sub(now_ms));
     let checks = if checks_pause { ", and health checks are paused" } else { "" };
-    let text = format!("frozen by {} {since} ago: items move only if their server fails{checks}", frozen.by);
+    let text = format!("frozen by {} {when}: items move only if their server fails{checks}", frozen.by);
     let force = false;
     let unfreeze = Command::from_edits(vec![Edit::Unfreeze { since_ms: None }], force);
     OperatorHint { ends: left.map(Duration::from_millis), ..OperatorHint::new(text) }

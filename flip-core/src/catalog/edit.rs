@@ -6,10 +6,12 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use crate::base::time::format_duration;
 use crate::config::{AUTO, ClusterFreeze, parse_vip};
 
 /// One change of the catalog. If several are requested together, either all of them apply or none.
@@ -157,11 +159,12 @@ impl Edit {
             Self::ChangeItem { system, item, .. } => format!("item {system}/{item} changed"),
             Self::RemoveItem { system, item } => format!("item {system}/{item} removed"),
             Self::MoveItem { system, item, to } => format!("item {system}/{item} moves to {to}"),
-            Self::Freeze(_) => "frozen: items move only on failure until you run `flip unfreeze`".to_owned(),
-            Self::FreezeChecks(_) => {
-                "frozen with health checks paused: until you run `flip unfreeze`, items move only if a \
-                 server fails"
-                    .to_owned()
+            Self::Freeze(frozen) => format!("frozen: items move only on failure {}", describe_end(frozen)),
+            Self::FreezeChecks(frozen) => {
+                format!(
+                    "frozen with health checks paused: {}, items move only if a server fails",
+                    describe_end(frozen)
+                )
             }
             Self::Unfreeze { .. } => "no longer frozen: items return to their preferred servers".to_owned(),
             Self::SetNote { name, .. } => format!("note {name} set"),
@@ -253,6 +256,15 @@ impl fmt::Display for Edit {
             Self::Unfreeze { .. } => f.write_str("unfreeze the cluster"),
             Self::SetNote { name, .. } => write!(f, "set note {name}"),
         }
+    }
+}
+
+fn describe_end(frozen: &ClusterFreeze) -> String {
+    match frozen.until_ms {
+        Some(until) => {
+            format!("for {}", format_duration(Duration::from_millis(until.saturating_sub(frozen.since_ms))))
+        }
+        None => "until you run `flip unfreeze`".to_owned(),
     }
 }
 

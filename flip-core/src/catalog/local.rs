@@ -241,6 +241,8 @@ impl LocalSettings {
             .iter()
             .copied()
             .filter(|name| self.top_level_keys.get(*name) != at_start.get(*name))
+            // Only a first witness may need a privilege that the daemon has dropped.
+            .filter(|name| *name != "witness" || at_start.get(*name).is_none())
             .collect()
     }
 

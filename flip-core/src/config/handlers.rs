@@ -261,7 +261,11 @@ fn reject_handler(handler: &ParsedHandler, key: &str, scripts: &[NamedScript], p
     match scripts::file_status(found, scripts) {
         Some(ScriptFileStatus::Missing(path)) => {
             let message = format!("{message}, or a script");
-            problems.warn_dangling(at, message, format!("create the script {path}"));
+            let help = match (found.strip_suffix(".lua"), path.strip_suffix(".lua")) {
+                (Some(stem), Some(path)) => format!("write \"{stem}\", and create the script {path}"),
+                _ => format!("create the script {path}"),
+            };
+            problems.warn_dangling(at, message, help);
         }
         Some(ScriptFileStatus::Wrong(why)) => problems.error_without_help(at, why.to_owned()),
         _ if found.contains('/') => {

@@ -430,7 +430,7 @@ next: `flip why export` shows what fails on each server
 level: critical (some item is not served)
 
 MEMBER  STATE    SINCE      ADDRESS         PRIORITY  GENERATION  LOSS  NOTES
-a       up       1 min 1 s  192.0.2.1:2200  1         1700000000  -     this node
+a       up       1 min 1 s  192.0.2.1:2200  1         1700000000  -     this server
 bee     suspect  1 min 1 s  192.0.2.1:2200  -         1700000000  25 %  drained until flip undrain, recently started: accepts no items for 7 s, suspect for 250 ms: 1 of 2 down votes (a)
 c       unknown  1 min 1 s  192.0.2.1:2200  -         -           -     arbiter
 

@@ -22,10 +22,12 @@ const MAX_MEMBER_LINES: u16 = 9;
 const MAX_SITE_LINES: u16 = 5;
 /// How many of the groups listed last are searched for an event that is similar to the next one.
 const MAX_GROUPING_DISTANCE: usize = 3;
+/// The maximum number of lines for each sentence of the summary.
+const MAX_LINES_PER_SENTENCE: usize = 3;
 /// The number of lines for events, with their heading, on a small terminal.
 const MIN_EVENT_LINES: u16 = 6;
 
-/// Draws the whole screen. From the top: the title, a problem, a hint, members, the sites of a
+/// Draws the whole screen. From the top: the title, the summary, members, the sites of a
 /// federation, suspected servers, items, events and the footer.
 pub fn draw(frame: &mut Frame, model: &TopModel) {
     let Some(status) = &model.status else {
@@ -40,14 +42,14 @@ pub fn draw(frame: &mut Frame, model: &TopModel) {
     let event_lines = if frame.area().height > 40 { frame.area().height / 4 } else { MIN_EVENT_LINES };
     let site_count = status.federation.iter().flat_map(|federation| &federation.sites).count();
     let site_lines = if site_count > 1 { clamp_lines(site_count + 1, MAX_SITE_LINES) } else { 0 };
-    let hint_lines = u16::from(!status.hints.is_empty());
+    let summary = summary_lines(status, usize::from(frame.area().width));
+    let summary_height = clamp_lines(summary.len().max(1), u16::MAX);
 
-    let above_items = [1, 1, hint_lines, member_lines, site_lines, suspect_lines].map(Length);
+    let above_items = [1, summary_height, member_lines, site_lines, suspect_lines].map(Length);
     let rows = above_items.into_iter().chain([Min(3), Length(event_lines), Length(1)]);
     let [
         title_area,
-        problem_area,
-        hint_area,
+        summary_area,
         members_area,
         sites_area,
         suspects_area,
@@ -57,10 +59,7 @@ pub fn draw(frame: &mut Frame, model: &TopModel) {
     ] = Layout::vertical(rows).areas(frame.area());
 
     frame.render_widget(title_line(status, model), title_area);
-    frame.render_widget(problem_line(status), problem_area);
-    if let Some(hint) = status.hints.first() {
-        frame.render_widget(Line::from(format!(" hint: {hint}")).yellow(), hint_area);
-    }
+    frame.render_widget(Paragraph::new(summary), summary_area);
     draw_members(frame, model, members_area);
     draw_sites(frame, status.federation.as_ref(), sites_area);
     let suspects: Vec<_> = status.members.iter().filter_map(suspect_line).collect();
@@ -98,15 +97,35 @@ fn title_line(status: &Status, model: &TopModel) -> Line<'static> {
     ])
 }
 
-/// Returns what is wrong or, if the cluster is healthy, what becomes of the items if one more
-/// server dies.
-fn problem_line(status: &Status) -> Line<'static> {
-    let summary = HealthSummary::of(status);
-    match (summary.problems, summary.outlook) {
-        (Some(problems), _) => Line::from(format!(" because {problems}")).yellow(),
-        (None, Some(consequence)) => Line::from(format!(" if one more server dies: {consequence}")),
-        (None, None) => Line::default(),
+/// Returns what is wrong and what to do or, if the cluster is healthy, what becomes of the items if
+/// one more server dies.
+fn summary_lines(status: &Status, width: usize) -> Vec<Line<'static>> {
+    let HealthSummary { problems, outlook, remedy, .. } = HealthSummary::of(status);
+    let parts = [
+        problems.map(|problems| (format!("because {problems}"), Color::Yellow)),
+        outlook.map(|outlook| (format!("if one more server dies: {outlook}"), Color::Reset)),
+        remedy.map(|remedy| (format!("next: {remedy}"), Color::Yellow)),
+        status.hints.first().map(|hint| (format!("hint: {hint}"), Color::Yellow)),
+    ];
+
+    let mut lines = Vec::new();
+    for (text, colour) in parts.into_iter().flatten() {
+        let wrapped = wrap(&text, width).into_iter().take(MAX_LINES_PER_SENTENCE);
+        lines.extend(wrapped.map(|line| Line::from(line).fg(colour)));
     }
+    lines
+}
+
+/// Breaks a text between its words. Each line begins with a space.
+fn wrap(text: &str, width: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split(' ') {
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + word.chars().count() < width => *line += &format!(" {word}"),
+            _ => lines.push(format!(" {word}")),
+        }
+    }
+    lines
 }
 
 fn header_style(pane: TopPane, model: &TopModel) -> Style {
@@ -160,7 +179,7 @@ fn member_row(member: &MemberStatus) -> Row<'static> {
     let (state, style) = table::member_state(member.state);
     let mut notes = Vec::new();
     if member.is_self {
-        notes.push("this node".to_owned());
+        notes.push("this server".to_owned());
     }
     if member.arbiter {
         notes.push("arbiter".to_owned());

@@ -42,7 +42,7 @@ fn keys_are_changed_while_all_run() {
     key(&local, 1, &["use", &new]).ok();
     key(&local, 2, &["remove", &old]).ok();
     let table = key(&local, 0, &["list"]).ok().stdout;
-    assert_eq!(table, format!("KEY  USE     CONFIG  KNOWN TO\n{new}   seals   no      all\n"));
+    assert_eq!(table, format!("KEY  USE     CONFIG  KNOWN TO\n{new}   active  no      all\n"));
 
     let outages = local.flip(0, &["outages"]).ok().stdout;
     assert!(!outages.contains("no record of"), "{outages}");

@@ -34,7 +34,7 @@ fn member_row(member: &MemberStatus, age: Duration) -> Vec<TableCell> {
 fn member_notes(member: &MemberStatus, age: Duration) -> Vec<String> {
     let mut notes = Vec::new();
     if member.is_self {
-        notes.push("this node".to_owned());
+        notes.push("this server".to_owned());
     }
     if !member.votes {
         notes.push("does not vote".to_owned());

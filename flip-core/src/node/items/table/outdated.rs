@@ -92,7 +92,10 @@ impl Items {
         for at in self.kept_outdated(base).filter(|at| !kept.contains(at)).collect::<Vec<_>>() {
             self.table.schedule(at);
             if self.fitness.clear_broken_redefinition(at) {
-                base.cx.event(Event::Usable { item: at, trouble: None });
+                // An item that has left is as unusable here as before.
+                if self.table.local_state(at) == ItemState::Active {
+                    base.cx.event(Event::Usable { item: at, trouble: None });
+                }
                 self.table.mark_fitness_changed();
             }
         }

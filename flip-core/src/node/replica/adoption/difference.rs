@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::config::index_map::IndexMap;
 use crate::config::{ItemList, Model};
 use crate::node::items::host::host_items::abbreviated_list;
 
@@ -29,7 +30,21 @@ pub(super) fn describe_difference(old: &Model, new: &Model) -> String {
     if parts.is_empty() {
         parts = describe_resolved_changes(old, new);
     }
-    if parts.is_empty() { "settings or the order of entries changed".to_owned() } else { parts.join("; ") }
+    if parts.is_empty() {
+        parts = describe_redefinitions(old, new);
+    }
+    if parts.is_empty() { "it has the same servers and items".to_owned() } else { parts.join("; ") }
+}
+
+/// Names the items that come up anew.
+fn describe_redefinitions(old: &Model, new: &Model) -> Vec<String> {
+    let to = IndexMap::between(old, new);
+    let redefined = to.modified_items().filter_map(|(before, after)| {
+        let (system, item) = (&new.systems[after.system], new.item_at(after));
+        let is_same = system.are_specs_same_for_hooks(old.item_at(before), item);
+        (!is_same).then(|| format!("item {}/{} changed", system.name, item.name))
+    });
+    redefined.take(MAX_LISTED_NAMES).collect()
 }
 
 /// Describes the host names that resolve to another address.

@@ -164,6 +164,8 @@ impl Items {
         {
             // The successor's facts may overtake the verdict.
             Reason::Failover
+        } else if self.has_lost_item_by_restart(base, at, server) {
+            Reason::Failover
         } else if self.fitness.fault_on(base, &self.table, server, at) == Some(FaultKind::Returning) {
             Reason::Unusable
         } else {
@@ -186,6 +188,12 @@ impl Items {
             _ if base.cx.has_health_check(at) => Reason::HealthCheck,
             _ => Reason::Unusable,
         })
+    }
+
+    /// Returns whether a former holder is without the item, and its checks have yet to decide.
+    fn has_lost_item_by_restart(&self, base: &LowerLayers, at: ItemRef, server: usize) -> bool {
+        self.fitness.fault_on(base, &self.table, server, at) == Some(FaultKind::Pending)
+            && self.table.state_on(base, server, at) == ItemState::Standby
     }
 
     /// Returns whether a server has given an item up, or is stopping it for that reason.

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::event::Event;
-use crate::base::id::{ItemId, ItemRef};
+use crate::base::id::{CheckRef, ItemId, ItemRef};
 use crate::catalog::FileLayer;
 use crate::catalog::LocalSettings;
 use crate::catalog::MergeScope;
@@ -89,7 +89,7 @@ pub enum NodeInput<'a> {
     /// The result of an [`Effect::Monitor`]; none if `observe` has failed.
     Monitored { item: ItemId, present: Option<bool> },
     /// The result of an [`Effect::InspectHost`].
-    HostInspected { id: u64, problems: Vec<HostProblem> },
+    HostInspected { id: u64, findings: HostFindings },
     /// The result of an [`Effect::Probe`].
     Probed { item: ItemRef, answered: Option<Neighbour> },
     /// The result of an [`Effect::PingWitness`].
@@ -207,6 +207,26 @@ pub struct SystemFault {
     pub may_recur: bool,
 }
 
+/// What a driver looks at, for a config that is not in use. All positions are those of that config.
+#[derive(Debug)]
+pub struct HostInspection {
+    pub config: Arc<Model>,
+    /// The items whose interfaces, routes and files have to be there.
+    pub items: Vec<ItemRef>,
+    /// The health checks to run once.
+    pub checks: Vec<CheckRef>,
+    /// The addresses that no other host may have, each with its item. The first ones matter most.
+    pub addresses: Vec<(ItemRef, IpAddr)>,
+}
+
+/// The result of a [`HostInspection`].
+#[derive(Clone, Debug, Default)]
+pub struct HostFindings {
+    pub problems: Vec<HostProblem>,
+    /// The checks that did not pass, each with its error.
+    pub failed_checks: BTreeMap<CheckRef, String>,
+}
+
 /// Something that a host lacks for an item, such as an interface or a program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostProblem {
@@ -297,9 +317,9 @@ pub enum Effect {
     Check(CheckCall),
     /// Call the `observe` of an item's script.
     Monitor { id: ItemId, item: ItemRef },
-    /// Find out what this host lacks to bring up these items of a config that is not in use. Only a
+    /// Find out what this host lacks to bring up the items of a config that is not in use. Only a
     /// driver that has set `HostSetup::inspects_host` is asked.
-    InspectHost { id: u64, config: Arc<Model>, items: Vec<ItemRef> },
+    InspectHost { id: u64, inspection: HostInspection },
     /// Stop announcing an item, because another server is about to take it.
     StopAnnouncing { item: ItemRef },
     /// Probe with ARP or NDP whether a host still has an item.

@@ -15,8 +15,9 @@ pub use crate::embedded::{
     MemberTiming, is_shard_of, item_names, item_owner,
 };
 pub use crate::interface::{
-    Alert, ChangeMode, ChangeOptions, CommandFailure, Effect, FailureKind, HostProblem, HostState, NodeInput,
-    NodeOutput, ProgramSystems, RecoveryCause, StateWrite, StopReason, SystemFault, SystemRole,
+    Alert, ChangeMode, ChangeOptions, CommandFailure, Effect, FailureKind, HostFindings, HostInspection,
+    HostProblem, HostState, NodeInput, NodeOutput, ProgramSystems, RecoveryCause, StateWrite, StopReason,
+    SystemFault, SystemRole,
 };
 pub use crate::lifecycle::{
     ExchangeError, IsLocal, JoinError, JoinProcedure, JoinTarget, Lifecycle, LifecycleInput, LifecycleOutput,

@@ -262,6 +262,7 @@ fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
                 "the item is unhealthy on {holder}; {node} runs its own checks again before it takes over"
             )
         }
+        WaitReason::Notify { server } => format!("waiting for the `notify` program on {server}"),
         WaitReason::ReplacedSystem => {
             "its system replaces another one, which some member still serves; update or stop that member"
                 .to_owned()
@@ -340,6 +341,8 @@ fn describe_moves(why: &ItemExplanation) -> Vec<String> {
         if let Some(previous) = previous
             && previous.what == MoveKind::Died
             && summary.what == MoveKind::Came
+            // An item that a restarted daemon has found on its host was never away.
+            && !(summary.server == previous.server && summary.trigger.as_deref().is_none_or(|it| it == "adopted"))
         {
             let gap = format_millis(previous.ago_ms.saturating_sub(summary.ago_ms));
             line += &format!(", after {gap} without a holder");
@@ -360,7 +363,12 @@ fn describe_move(summary: &MoveSummary) -> String {
         MoveKind::Failed => "failed on",
         MoveKind::Stuck => "could not be released by",
     };
-    let because = summary.trigger.as_ref().map_or_else(String::new, |trigger| format!(" ({trigger})"));
+    let because = match summary.trigger.as_deref() {
+        // The item came from no other server. It need not be at its home.
+        Some("home") if summary.what == MoveKind::Came => " (start)".to_owned(),
+        Some(trigger) => format!(" ({trigger})"),
+        None => String::new(),
+    };
     format!("{} ago: {what} {}{because}", format_millis(summary.ago_ms), summary.server)
 }
 
@@ -419,7 +427,7 @@ Open cases
 
 Last moves
   1 s ago: died with b
-  1 min ago: came to b (home)
+  1 min ago: came to b (start)
 ";
         assert_eq!(render(&why), expected);
         let at_home =

@@ -17,43 +17,50 @@ pub enum Fitness {
 }
 
 /// The kind of an item's fault on one server. If several kinds apply, the first one counts.
-///
-/// The numbers are part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FaultKind {
     /// The host lacks something that the item needs: a working link, or its script.
-    Unusable = 1,
+    Unusable,
     /// A health check fails.
-    Check = 2,
+    Check,
     /// The service works, but has another role than a check asks for.
-    Role = 3,
+    Role,
+    /// The `preflight` hook fails.
+    Preflight,
+    /// The item is active, but `observe` keeps failing, so nobody knows whether it works.
+    Observe,
+    /// `observe` has not found the item since it was started again. It is active, or being given up.
+    Missing,
+    /// A check has never had a result there, because it cannot run.
+    NoResult,
+    /// A check cannot run there any more, so its earlier result counts.
+    StaleResult,
     /// A check has failed earlier, and nothing fails now. The server takes the item only if no
     /// other one can.
-    Old = 4,
-    /// The `preflight` hook fails.
-    Preflight = 5,
-    /// The `notify` program is still running.
-    Notify = 6,
+    Old,
+    /// The `notify` program is still running. Only older releases count that as a fault.
+    Notify,
     /// The checks have no result yet.
-    Pending = 7,
-    /// The item is active, but `observe` keeps failing, so nobody knows whether it works.
-    Observe = 8,
-    /// `observe` has not found the item since it was started again. It is active, or being given up.
-    Missing = 9,
+    Pending,
     /// The link has only just come back.
-    Returning = 10,
+    Returning,
     /// The server has given the item up, because it failed to start or did not keep running. The
     /// item's state says so.
-    Hooks = 11,
+    Hooks,
     /// The server is unfit, and does not say why.
-    Unknown = 12,
+    Unknown,
     /// The server has no quorum, so it cannot take the item (`partial_cut`).
-    NoQuorum = 13,
+    NoQuorum,
 }
 
 impl FaultKind {
     /// Returns whether this is a fault of an active item, for which its holder still counts as fit.
     pub(crate) const fn is_of_active_item(self) -> bool {
         matches!(self, Self::Missing | Self::Observe)
+    }
+
+    /// Returns whether a server with this fault may count as fit.
+    pub(crate) const fn may_leave_fit(self) -> bool {
+        self.is_of_active_item() || matches!(self, Self::NoResult | Self::StaleResult)
     }
 }

@@ -145,7 +145,7 @@ impl NodeParts {
                     items.on_observe_result(base, at, present, now);
                 }
             }
-            NodeInput::HostInspected { id, problems } => replica.on_host_inspected(base, items, id, problems),
+            NodeInput::HostInspected { id, findings } => replica.on_host_inspected(base, items, id, findings),
             NodeInput::Probed { item, answered } => items.on_probed(base, item, answered),
             NodeInput::WitnessAnswered { nonce } => base.members.witness.on_pong(nonce),
             NodeInput::QueryAnswered { id, text } => replica.on_program_response(id, text),
@@ -166,11 +166,11 @@ impl NodeParts {
             NodeInput::Preflight { item, result } => {
                 items.fitness.on_preflight(base, &mut items.table, item, result)
             }
-            NodeInput::Preparing { item, runs } => {
-                if let Some(at) = base.cx.find_item(item) {
-                    items.fitness.on_notify_running(base, &mut items.table, at, runs);
-                }
-            }
+            NodeInput::Preparing { item, runs } => match base.cx.find_item(item) {
+                Some(at) if runs => items.fitness.begin_notify_wait(base, &mut items.table, at),
+                Some(at) => items.fitness.end_notify_wait(&mut items.table, at),
+                None => {}
+            },
             NodeInput::CommandFailed { item, why } => {
                 if let Some(at) = base.cx.find_item(item) {
                     items.on_command_failed(base, at, why, now);
@@ -225,6 +225,7 @@ impl NodeParts {
         loop {
             base.members.update_quorum(&mut base.cx);
             partial_cut.update(base);
+            base.gossip.publish_witness_state(&mut base.cx, &base.members);
             items.apply_pending_changes(base);
 
             update_leave_hold(base, replica, voters.as_ref());

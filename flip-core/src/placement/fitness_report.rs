@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | a [`FaultKind`] of a system | most of the system's unfit items have this fault |
 //! | a [`FaultKind`] of an item | this item has another fault |
+//! | [`FaultKind::Notify`] of a fit item | its `notify` program is running |
 //! | a check, or an item's link | it does not pass |
 //! | a [`MemberStage`] | the member of the library is in this stage |
 
@@ -23,18 +24,21 @@ use crate::placement::check_results::compared_count;
 /// system, so that markers cannot crowd the items out of its facts.
 const MAX_ITEM_MARKERS: usize = 1_000;
 
-/// The other kinds follow from an item's state, or from a server's silence.
-const MARKED_KINDS: [FaultKind; 10] = [
-    FaultKind::Unusable,
-    FaultKind::Check,
-    FaultKind::Role,
-    FaultKind::Old,
-    FaultKind::Preflight,
-    FaultKind::Notify,
-    FaultKind::Pending,
-    FaultKind::Observe,
-    FaultKind::Missing,
-    FaultKind::Returning,
+/// The kinds that have a marker, with their numbers. The others follow from an item's state, or from
+/// a server's silence.
+const MARKED_KINDS: [(FaultKind, u64); 12] = [
+    (FaultKind::Unusable, 1),
+    (FaultKind::Check, 2),
+    (FaultKind::Role, 3),
+    (FaultKind::Old, 4),
+    (FaultKind::Preflight, 5),
+    (FaultKind::Notify, 6),
+    (FaultKind::Pending, 7),
+    (FaultKind::Observe, 8),
+    (FaultKind::Missing, 9),
+    (FaultKind::Returning, 10),
+    (FaultKind::NoResult, 14),
+    (FaultKind::StaleResult, 15),
 ];
 
 const STAGE_MARKERS: [(MemberStage, ItemId); 4] = [
@@ -59,6 +63,7 @@ pub(crate) struct ItemFitness {
     pub(crate) fault: Option<FaultKind>,
     /// Whether each of the [compared](compared_count) checks passes. Those that are left out do.
     pub(crate) passes: Vec<bool>,
+    pub(crate) runs_notify: bool,
 }
 
 impl FitnessReport {
@@ -70,7 +75,7 @@ impl FitnessReport {
         find_item: impl Fn(ItemId) -> Option<ItemRef>,
     ) -> Self {
         let is_listed = |id: ItemId| unfit.contains_key(&id);
-        let kind_of = |subject| MARKED_KINDS.into_iter().find(|kind| is_listed(fault_marker(*kind, subject)));
+        let kind_of = |subject| marked_kinds().find(|kind| is_listed(fault_marker(*kind, subject)));
 
         let mut items = BTreeMap::<_, ItemFitness>::new();
         let mut system_kinds = BTreeMap::new();
@@ -86,10 +91,15 @@ impl FitnessReport {
                 continue;
             }
 
-            for kind in MARKED_KINDS {
+            for kind in marked_kinds() {
                 // The marker of a marker is its subject.
-                if let Some(at) = find_item(fault_marker(kind, id)) {
-                    items.entry(at).or_default().fault = Some(kind);
+                let subject = fault_marker(kind, id);
+                let Some(at) = find_item(subject) else { continue };
+                let item = items.entry(at).or_default();
+                if kind == FaultKind::Notify && !is_listed(subject) {
+                    item.runs_notify = true;
+                } else {
+                    item.fault = Some(kind);
                 }
             }
         }
@@ -117,6 +127,10 @@ impl FitnessReport {
             let markers = fault_markers(&config.systems[system], by_kind);
             unfit.extend(markers.into_iter().map(|marker| (marker, Fitness::Unhealthy)));
         }
+        let notified = self.items.iter().filter(|(_, item)| item.runs_notify && item.fitness == Fitness::Fit);
+        for (at, _) in notified.take(MAX_ITEM_MARKERS) {
+            unfit.insert(fault_marker(FaultKind::Notify, config.item_at(*at).id), Fitness::Unhealthy);
+        }
         if let Some((_, marker)) = STAGE_MARKERS.iter().find(|(stage, _)| *stage == self.stage) {
             unfit.insert(*marker, Fitness::Unproven);
         }
@@ -129,6 +143,17 @@ impl FitnessReport {
 
     pub(crate) fn fault(&self, at: ItemRef) -> Option<FaultKind> {
         self.items.get(&at)?.fault
+    }
+
+    pub(crate) fn runs_notify(&self, at: ItemRef) -> bool {
+        self.items.get(&at).is_some_and(|item| item.runs_notify)
+    }
+
+    /// Returns whether any item of a system has this fault.
+    pub(crate) fn has_fault_in(&self, system: usize, kind: FaultKind) -> bool {
+        let from_system = self.items.range(ItemRef { system, item: 0 }..);
+        let mut of_system = from_system.take_while(|(at, _)| at.system == system);
+        of_system.any(|(_, item)| item.fault == Some(kind))
     }
 
     /// Returns whether one of an item's [compared](compared_count) checks passes.
@@ -170,10 +195,15 @@ fn check_marker(config: &Model, at: ItemRef, check: usize) -> ItemId {
     ItemId::of(&system.name, &name)
 }
 
+fn marked_kinds() -> impl Iterator<Item = FaultKind> {
+    MARKED_KINDS.into_iter().map(|(kind, _)| kind)
+}
+
 /// Returns the marker of a kind of fault, for an item or for a [whole system](system_subject).
-const fn fault_marker(kind: FaultKind, subject: ItemId) -> ItemId {
+fn fault_marker(kind: FaultKind, subject: ItemId) -> ItemId {
+    let (_, number) = MARKED_KINDS.into_iter().find(|it| it.0 == kind).expect("no other kind is published");
     // Ids are hashes, so the result is as unlikely to be an item's id as any other number.
-    ItemId(subject.0 ^ (kind as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15))
+    ItemId(subject.0 ^ number.wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }
 
 fn system_subject(system: &ModelSystem) -> ItemId {
@@ -183,7 +213,7 @@ fn system_subject(system: &ModelSystem) -> ItemId {
 /// Returns the markers for the faults of a system's items.
 fn fault_markers(system: &ModelSystem, mut by_kind: BTreeMap<FaultKind, Vec<ItemId>>) -> Vec<ItemId> {
     // The marker of a system applies only to its unfit items.
-    let of_unfit = by_kind.iter().filter(|(kind, _)| !kind.is_of_active_item());
+    let of_unfit = by_kind.iter().filter(|(kind, _)| !kind.may_leave_fit());
     let commonest = of_unfit.max_by_key(|(_, items)| items.len()).map(|(kind, _)| *kind);
 
     let mut markers = Vec::new();
@@ -192,19 +222,18 @@ fn fault_markers(system: &ModelSystem, mut by_kind: BTreeMap<FaultKind, Vec<Item
         markers.push(fault_marker(kind, system_subject(system)));
     }
 
-    let mut of_active = Vec::new();
+    let mut of_fit = Vec::new();
     for (kind, items) in by_kind {
-        let list = if kind.is_of_active_item() { &mut of_active } else { &mut markers };
+        let list = if kind.may_leave_fit() { &mut of_fit } else { &mut markers };
         list.extend(items.into_iter().map(|item| fault_marker(kind, item)));
     }
     if markers.len() > MAX_ITEM_MARKERS {
         markers.clear();
     }
 
-    // Without its marker, an active item would look well. Some of them are enough to raise the
-    // alarm.
-    of_active.truncate(MAX_ITEM_MARKERS);
-    markers.extend(of_active);
+    // Without its marker, such an item would look well. Some of them are enough to raise the alarm.
+    of_fit.truncate(MAX_ITEM_MARKERS);
+    markers.extend(of_fit);
     markers
 }
 
@@ -216,8 +245,11 @@ mod tests {
 
     #[test]
     fn the_markers_are_part_of_the_wire_format() {
-        let markers = MARKED_KINDS.map(|kind| fault_marker(kind, ItemId(0)).0 >> 48);
-        assert_eq!(markers, [0x9e37, 0x3c6e, 0xdaa6, 0x78dd, 0x1715, 0xb54c, 0x5384, 0xf1bb, 0x8ff3, 0x2e2a]);
+        let markers = MARKED_KINDS.map(|(kind, _)| fault_marker(kind, ItemId(0)).0 >> 48);
+        assert_eq!(
+            markers,
+            [0x9e37, 0x3c6e, 0xdaa6, 0x78dd, 0x1715, 0xb54c, 0x5384, 0xf1bb, 0x8ff3, 0x2e2a, 0xa708, 0x4540]
+        );
     }
 
     #[test]
@@ -234,7 +266,12 @@ mod tests {
             (Fitness::Unproven, FaultKind::Preflight, vec![]),
             (Fitness::Fit, FaultKind::Observe, vec![]),
         ];
-        let items = items.map(|(fitness, fault, passes)| ItemFitness { fitness, fault: Some(fault), passes });
+        let items = items.map(|(fitness, fault, passes)| ItemFitness {
+            fitness,
+            fault: Some(fault),
+            passes,
+            runs_notify: fitness == Fitness::Fit,
+        });
         let report =
             FitnessReport { stage: MemberStage::Newcomer, items: config.item_refs().zip(items).collect() };
 

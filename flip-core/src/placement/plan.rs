@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use self::state::HypotheticalCluster;
 pub use self::state::{ClusterSnapshot, ClusterState, ItemCondition, ServerCondition};
-pub(crate) use self::takeover::unprotected_items_given_faults;
+pub(crate) use self::takeover::{KnownFaults, unprotected_items_given_faults};
 pub use self::takeover::{TakeoverBlocker, UnprotectedItem, unprotected_items};
 pub use self::what_if::WhatIf;
 use self::what_if::apply_what_if;

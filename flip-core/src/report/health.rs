@@ -8,14 +8,13 @@
 //!   that failed to release it.
 //! - A member's `troubles` are the problems that its daemon has published about its host.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use crate::base::event::ItemState;
 use crate::report::hint::{join_first_names, join_names, pluralize};
 use crate::report::status::{
     ExposureCause, ItemStatus, MemberState, MemberStatus, PLUGIN_PROBLEM_PREFIX, POOL_PROBLEM_PREFIX, Status,
 };
-
-/// Number of inconclusive checks in a row after which an item counts as unmonitored.
-const UNMONITORED_AFTER_FAILURES: u32 = 10;
 
 /// The number of problems that one line names.
 const MAX_LISTED_PROBLEMS: usize = 3;
@@ -37,9 +36,6 @@ impl Status {
         let config = has_config_error.then(|| format!("{} cannot apply the latest config", self.node));
         let members = self.members.iter().filter_map(member_problem);
 
-        // A missing standby is a problem only if a fault causes it, and not if an operator or the
-        // config does.
-        let exposed = self.exposed.iter().flatten().filter(|exposed| exposed.by == ExposureCause::Trouble);
         let pools = self
             .failing_pools()
             .map(|(system, server)| format!("the pool of system {system} fails on {server}"));
@@ -58,15 +54,14 @@ impl Status {
         self.own_link_problem()
             .into_iter()
             .chain(quorum)
-            .chain(describe_unheld_items(&unheld))
+            .chain(self.describe_unheld_items(&unheld))
             .chain(self.unhealthy_items())
             .chain(config)
             .chain(members)
-            .chain(moving.into_iter().map(describe_misplaced_item))
+            .chain(describe_misplaced_items(&moving))
             .chain(self.items_on_drained_servers())
             .chain(self.conflicts())
-            .chain(self.unmonitored_items())
-            .chain(exposed.map(|exposed| exposed.text.clone()))
+            .chain(self.missing_standbys())
             .chain(pools)
             .chain(plugins)
             .chain(leases)
@@ -80,9 +75,75 @@ impl Status {
         Some(format!("on this server, {}", fault.why))
     }
 
-    /// Describes the items that are in the right place, but fail their checks there.
+    /// Describes the items without a holder, in one line per cause.
+    fn describe_unheld_items(&self, items: &[&ItemStatus]) -> Vec<String> {
+        let with_causes = items.iter().map(|item| {
+            let cause = match &item.unclean_on {
+                Some(server) => format!(": may still be on {server}"),
+                None if item.wanted.is_empty() => describe_unfit_servers(item) + &self.describe_error(item),
+                None => self.describe_error(item),
+            };
+            (cause, *item)
+        });
+
+        let lines = group_by_cause(with_causes).into_iter();
+        lines
+            .map(|(cause, items)| format!("{} active nowhere{cause}", subject(&items, "is", "are")))
+            .collect()
+    }
+
+    /// Describes the items that are in the right place but unhealthy there, in one line per cause.
     fn unhealthy_items(&self) -> impl Iterator<Item = String> + '_ {
-        self.items.iter().filter(|item| is_correctly_placed(item)).filter_map(describe_unhealthy_holders)
+        let placed = self.items.iter().filter(|item| is_correctly_placed(item));
+        let unhealthy = placed.filter(|item| unhealthy_holders(item).next().is_some());
+
+        group_by_cause(unhealthy.map(|item| (self.describe_error(item), item))).into_iter().map(
+            |(error, items)| {
+                let servers: BTreeSet<_> = items.iter().flat_map(|item| unhealthy_holders(item)).collect();
+                let fails_elsewhere =
+                    items.iter().all(|item| item.unhealthy_on.len() > unhealthy_holders(item).count());
+
+                let why = if fails_elsewhere { ": no server is healthier" } else { "" };
+                let servers = join_names(&Vec::from_iter(servers));
+                format!("{} active but unhealthy on {servers}{why}{error}", subject(&items, "is", "are"))
+            },
+        )
+    }
+
+    /// Quotes in parentheses what fails on one of the servers; empty if none has told.
+    fn describe_error(&self, item: &ItemStatus) -> String {
+        let fails_on = |server: &String| {
+            let mut inactive = item.holders.iter().filter(|holder| holder.state != ItemState::Active);
+            item.unhealthy_on.contains(server) || inactive.any(|holder| holder.server == *server)
+        };
+        // Of this server, a reader without a token still sees which check it is.
+        let local = item.local_problem().filter(|_| fails_on(&self.node)).map(|why| (&self.node, why));
+
+        let key = format!("{}/{}", item.system, item.item);
+        let mut reported = self.members.iter().filter(|member| fails_on(&member.id)).filter_map(|member| {
+            let why = member.troubles.get(&key).or_else(|| member.troubles.get(&item.system))?;
+            Some((&member.id, why.clone()))
+        });
+        local
+            .or_else(|| reported.next())
+            .map_or_else(String::new, |(server, why)| format!(" ({server}: {why})"))
+    }
+
+    /// Describes the standbys that a fault has cost, and not an operator or the config. For an item
+    /// that is not even served, that would only repeat the error.
+    fn missing_standbys(&self) -> impl Iterator<Item = String> + '_ {
+        let unserved = self
+            .items
+            .iter()
+            .filter(|item| !item.is_served_or_exempt() && !self.describe_error(item).is_empty());
+        let unserved: BTreeSet<_> = unserved.map(|item| &item.item).collect();
+
+        let exposed = self.exposed.iter().flatten().filter(move |exposed| {
+            let is_symptom =
+                !exposed.items.is_empty() && exposed.items.iter().all(|it| unserved.contains(it));
+            exposed.by == ExposureCause::Trouble && !is_symptom
+        });
+        exposed.map(|exposed| exposed.text.clone())
     }
 
     /// Describes the items that placement puts on a drained server, in one line per server.
@@ -111,16 +172,6 @@ impl Status {
         })
     }
 
-    /// Describes the items held here whose checks keep being inconclusive.
-    fn unmonitored_items(&self) -> impl Iterator<Item = String> + '_ {
-        self.items.iter().filter(|item| is_active_on(item, &self.node)).filter_map(|item| {
-            let mut inconclusive = item.checks.iter().filter(|check| check.unanswered);
-            let check = inconclusive.find(|check| check.failures >= UNMONITORED_AFTER_FAILURES)?;
-            let why = check.error.as_deref().unwrap_or("the check is inconclusive");
-            Some(format!("{} is not being monitored on {}: {why}", item.item, self.node))
-        })
-    }
-
     /// Describes the address conflicts of active items: the local ones, then those that other
     /// servers reported.
     fn conflicts(&self) -> impl Iterator<Item = String> + '_ {
@@ -138,8 +189,10 @@ impl Status {
             // The key of an item's problem is `system/item`. Other keys concern a whole system.
             let (system, name) = key.split_once('/')?;
             let mut named = self.items.iter().filter(|item| item.system == system && item.item == name);
-            let is_active_there = named.any(|item| is_active_on(item, &member.id));
-            is_active_there.then(|| format!("{name} on {}: {why}", member.id))
+            // An item that is unhealthy there has a line of its own.
+            let is_served_there =
+                named.any(|item| is_active_on(item, &member.id) && !item.unhealthy_on.contains(&member.id));
+            is_served_there.then(|| format!("{name} on {}: {why}", member.id))
         })
     }
 
@@ -204,37 +257,62 @@ fn member_problem(member: &MemberStatus) -> Option<String> {
     }
 }
 
-/// Describes an item that has a holder, or had an unreachable one, but is not where it belongs.
-fn describe_misplaced_item(item: &ItemStatus) -> String {
-    let name = &item.item;
-    if !item.silent_on.is_empty() && !is_active(item) {
-        format!("{name} was last active on {}, which is not responding", item.silent_on.join(", "))
-    } else if item.wanted.is_empty() && !item.retired {
-        format!("no server is eligible for {name}")
-    } else {
-        format!("{name} has not moved to its assigned server yet")
+/// Describes the items that have a holder, or had an unreachable one, but are not where they belong.
+fn describe_misplaced_items(items: &[&ItemStatus]) -> Vec<String> {
+    #[derive(PartialEq, Eq, PartialOrd, Ord)]
+    enum Cause<'a> {
+        SilentHolders(&'a [String]),
+        NoServer,
+        Moving,
     }
-}
 
-/// Describes the items without a holder, in one line per cause.
-fn describe_unheld_items(items: &[&ItemStatus]) -> Vec<String> {
-    let mut causes: Vec<(String, Vec<&str>)> = Vec::new();
-    for item in items {
-        let cause = match &item.unclean_on {
-            Some(server) => format!(": may still be on {server}"),
-            None if item.wanted.is_empty() => describe_unfit_servers(item),
-            None => String::new(),
-        };
-        match causes.iter_mut().find(|(known, _)| *known == cause) {
-            Some((_, names)) => names.push(&item.item),
-            None => causes.push((cause, vec![&item.item])),
+    let with_causes = items.iter().map(|item| {
+        if !item.silent_on.is_empty() && !is_active(item) {
+            (Cause::SilentHolders(&item.silent_on), *item)
+        } else if item.wanted.is_empty() && !item.retired {
+            (Cause::NoServer, *item)
+        } else {
+            (Cause::Moving, *item)
         }
-    }
-
-    let lines = causes.into_iter().map(|(cause, names)| {
-        format!("{} {} active nowhere{cause}", join_first_names(&names), pluralize(names.len(), "is", "are"))
+    });
+    let lines = group_by_cause(with_causes).into_iter().map(|(cause, items)| match cause {
+        Cause::SilentHolders(servers) => {
+            let servers = servers.join(", ");
+            format!("{} last active on {servers}, which is not responding", subject(&items, "was", "were"))
+        }
+        Cause::NoServer => format!("no server is eligible for {}", names_of(&items)),
+        Cause::Moving => {
+            format!(
+                "{} assigned server yet",
+                subject(&items, "has not moved to its", "have not moved to their")
+            )
+        }
     });
     lines.collect()
+}
+
+/// Groups items by their causes, in the order in which these first occur.
+fn group_by_cause<'a, C: Ord>(
+    items: impl Iterator<Item = (C, &'a ItemStatus)>,
+) -> Vec<(C, Vec<&'a ItemStatus>)> {
+    let mut groups = BTreeMap::<C, (usize, Vec<_>)>::new();
+    for (position, (cause, item)) in items.enumerate() {
+        groups.entry(cause).or_insert((position, Vec::new())).1.push(item);
+    }
+
+    let mut groups = Vec::from_iter(groups);
+    groups.sort_by_key(|(_, (first, _))| *first);
+    groups.into_iter().map(|(cause, (_, items))| (cause, items)).collect()
+}
+
+/// Returns the first names of some items, and how many more there are.
+fn names_of(items: &[&ItemStatus]) -> String {
+    join_first_names(&Vec::from_iter(items.iter().map(|item| item.item.as_str())))
+}
+
+/// Returns those names with a verb in the right number.
+fn subject(items: &[&ItemStatus], singular: &'static str, plural: &'static str) -> String {
+    format!("{} {}", names_of(items), pluralize(items.len(), singular, plural))
 }
 
 /// Lists the servers on which an item's hooks or checks fail.
@@ -252,17 +330,9 @@ fn describe_unfit_servers(item: &ItemStatus) -> String {
     if causes.is_empty() { String::new() } else { format!(": {}", causes.join(", ")) }
 }
 
-/// Lists the servers that hold an item although it does not work there.
-fn describe_unhealthy_holders(item: &ItemStatus) -> Option<String> {
-    let active = servers_in_state(item, ItemState::Active);
-    let servers: Vec<_> = active.filter(|server| item.unhealthy_on.contains(server)).collect();
-    if servers.is_empty() {
-        return None;
-    }
-
-    let fails_elsewhere = item.unhealthy_on.len() > servers.len();
-    let why = if fails_elsewhere { ": no server is healthier" } else { "" };
-    Some(format!("{} is active but unhealthy on {}{why}", item.item, join_names(&servers)))
+/// Returns the servers that hold an item although it does not work there.
+fn unhealthy_holders(item: &ItemStatus) -> impl Iterator<Item = &String> {
+    servers_in_state(item, ItemState::Active).filter(|server| item.unhealthy_on.contains(server))
 }
 
 /// Returns the servers on which an item is in this state.

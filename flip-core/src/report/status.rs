@@ -118,7 +118,7 @@ impl HealthLevel {
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = ExposedStatus))]
 pub struct ExposureStatus {
-    /// Their names.
+    /// Their names. Empty for a fault that still leaves each item a standby.
     pub items: Vec<String>,
     /// The category of the reasons.
     pub by: ExposureCause,

@@ -347,6 +347,11 @@ pub enum WaitReason {
         /// Ids of the successors.
         to: Vec<String>,
     },
+    /// The item fails back, once its `notify` program has finished on that server.
+    Notify {
+        /// Id of the server.
+        server: String,
+    },
     /// A reason that was added in a later release of flip.
     #[serde(other)]
     Other,

@@ -434,7 +434,7 @@ impl SimWorld {
             }
             // The hosts of this world have all that their items need.
             QueuedInput::HostInspected { id } => {
-                self.feed(index, NodeInput::HostInspected { id, problems: Vec::new() })
+                self.feed(index, NodeInput::HostInspected { id, findings: Default::default() })
             }
             QueuedInput::Monitored { id } => {
                 let item = self.things.iter().position(|thing| thing.id == id);

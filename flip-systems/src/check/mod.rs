@@ -44,6 +44,18 @@ pub trait Scripts: Send + Sync {
     fn adopt(&self, config: &Arc<Config>) {
         let _ = config;
     }
+
+    /// Like [`Self::check`], for a config that is not in use. Returns none if that is not possible.
+    #[doc(hidden)]
+    fn try_out(
+        &self,
+        _config: &Config,
+        _script: &str,
+        _at: CheckRef,
+        _timeout: Duration,
+    ) -> Option<ScriptRun> {
+        None
+    }
 }
 
 /// Runs the checks of a config.
@@ -100,6 +112,18 @@ impl Checks {
                 Err(why) => Err(one_line(&why).into()),
             }
         }
+    }
+
+    /// Runs a check of a config that is not in use. A script that is not loaded yet counts as passed.
+    pub(crate) fn try_out(&self, config: &Arc<Config>, at: CheckRef) -> ScriptRun {
+        let run = config.check(at).and_then(|check| -> Option<ScriptRun> {
+            if let CheckKind::Lua { script } = &check.kind {
+                return self.scripts.as_ref()?.try_out(config, script, at, check.timeout);
+            }
+            let runner = Self { config: Arc::clone(config), scripts: None };
+            Some(Box::pin(runner.run(CheckCall { id: 0, check: at, timeout: check.timeout })))
+        });
+        run.unwrap_or_else(|| Box::pin(std::future::ready(Ok(()))))
     }
 
     async fn run_check(&self, check: &Check, call: CheckCall) -> Result<(), CheckFault> {

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use flip_core::config::Config;
 use flip_core::id::{ItemId, ItemRef};
-use flip_core::internal::{Effect, HostProblem, HostState, Model, NodeInput, StateWrite};
+use flip_core::internal::{Effect, HostFindings, HostState, Model, NodeInput, StateWrite};
 use flip_core::record::MoveCauses;
 use flip_core::status::Status;
 use flip_core::{CheckFault, Neighbour, Node, Time};
@@ -75,7 +75,7 @@ pub(super) enum Wakeup {
     },
     HostInspected {
         id: u64,
-        problems: Vec<HostProblem>,
+        findings: HostFindings,
     },
     /// An item has appeared or vanished without a hook.
     Drift {
@@ -301,8 +301,8 @@ impl EffectHandler for EventLoop {
             Wakeup::Observed { id, present } => {
                 driver.deliver(self, NodeInput::Monitored { item: id, present })
             }
-            Wakeup::HostInspected { id, problems } => {
-                driver.deliver(self, NodeInput::HostInspected { id, problems })
+            Wakeup::HostInspected { id, findings } => {
+                driver.deliver(self, NodeInput::HostInspected { id, findings })
             }
             Wakeup::Drift { item, present } => {
                 if let Some(item) = self.systems.locate(item) {
@@ -359,12 +359,9 @@ impl EffectHandler for EventLoop {
                 let query = self.systems.observe_item(item);
                 self.spawn_query(async move { Wakeup::Observed { id, present: query.await } });
             }
-            Effect::InspectHost { id, config, items } => {
-                let inspected = tokio::task::spawn_blocking(move || inspection::inspect(&config, &items));
-                // After a panic, nothing is known against the items.
-                self.spawn_query(async move {
-                    Wakeup::HostInspected { id, problems: inspected.await.unwrap_or_default() }
-                });
+            Effect::InspectHost { id, inspection } => {
+                let findings = inspection::carry_out(inspection, self.checks.clone());
+                self.spawn_query(async move { Wakeup::HostInspected { id, findings: findings.await } });
             }
             // A holder of the cluster key has a request for the embedding program.
             Effect::Query { id, text } => self.program.asked(ProgramRequest { id, text }),

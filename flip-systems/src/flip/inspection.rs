@@ -1,23 +1,51 @@
 //! Carries out `Effect::InspectHost`: finds what this host lacks for the items of a config that is
-//! not in use yet. It changes nothing, and runs no hook or check.
-//!
-//! It reads files, so it must not run on the event loop.
+//! not in use yet. It changes nothing, and runs no hook.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
+use std::sync::Arc;
 
 use flip_core::config::CheckKind;
 use flip_core::id::ItemRef;
-use flip_core::internal::{HostProblem, Model, without_arguments};
+use flip_core::internal::{HostFindings, HostInspection, HostProblem, Model, without_arguments};
+use tokio::task::{JoinSet, spawn_blocking};
 
+use crate::check::Checks;
 #[cfg(feature = "ip")]
-use crate::ip::HostNetwork;
+use crate::ip::{HostNetwork, find_addresses_in_use};
 use crate::linux::privileges::why_unreadable;
 use crate::process::spawn_error::check_executable;
 
+/// Carries out an inspection. `runner` runs the checks of the config in use.
+pub(super) async fn carry_out(inspection: HostInspection, runner: Checks) -> HostFindings {
+    let HostInspection { config, items, checks, addresses } = inspection;
+    let has_trial = !checks.is_empty() || !addresses.is_empty();
+
+    // Reading files, and copying a large config, would hold up the event loop.
+    let inspected =
+        spawn_blocking(move || (inspect(&config, &items), has_trial.then(|| Arc::new(config.to_config()))));
+    // After a panic, nothing is known against the items.
+    let (problems, config) = inspected.await.unwrap_or_default();
+    let mut findings = HostFindings { problems, ..HostFindings::default() };
+    let Some(config) = config else { return findings };
+
+    let mut runs = JoinSet::new();
+    for check in checks {
+        let run = runner.try_out(&config, check);
+        runs.spawn(async move { run.await.err().map(|error| (check, error)) });
+    }
+
+    #[cfg(feature = "ip")]
+    findings.problems.extend(find_addresses_in_use(config, addresses).await);
+    while let Some(failure) = runs.join_next().await {
+        findings.failed_checks.extend(failure.ok().flatten());
+    }
+    findings
+}
+
 /// Returns the first problem of each item that has one.
-pub(super) fn inspect(config: &Model, items: &[ItemRef]) -> Vec<HostProblem> {
+fn inspect(config: &Model, items: &[ItemRef]) -> Vec<HostProblem> {
     // Without the kernel's lists, nothing is known against an address.
     #[cfg(feature = "ip")]
     let mut network = {

@@ -54,6 +54,7 @@ pub(crate) use self::address::script_addresses::ScriptAddresses;
 use self::arp::announcer::AnnouncerState;
 use self::arp::conflicts;
 use self::arp::listener::FrameListener;
+pub(crate) use self::arp::new_addresses::find_addresses_in_use;
 pub use self::fence::can_fence;
 use self::item::{AssignedItems, ItemAddress};
 use self::monitor::RtnetlinkMonitor;

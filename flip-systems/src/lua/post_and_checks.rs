@@ -84,11 +84,14 @@ impl Scripts for LuaChecks {
 
     fn check(&self, script: &str, at: CheckRef, timeout: Duration) -> ScriptRun {
         let config = Arc::clone(&self.config.read().unwrap_or_else(PoisonError::into_inner));
+        let run = self.try_out(&config, script, at, timeout);
+        run.unwrap_or_else(|| Box::pin(std::future::ready(Err(format!("script {script} does not exist")))))
+    }
+
+    fn try_out(&self, config: &Config, script: &str, at: CheckRef, timeout: Duration) -> Option<ScriptRun> {
         let system = &config.systems[at.system];
         let item = at.item.map(|item| &system.items[item]);
-        let Some(compiled) = self.engine.script(script) else {
-            return Box::pin(std::future::ready(Err(format!("script {script} does not exist"))));
-        };
+        let compiled = self.engine.script(script)?;
 
         let name = item.map_or(&system.name, |item| &item.name);
         let call = ScriptCall {
@@ -103,6 +106,6 @@ impl Scripts for LuaChecks {
         // The entry point decides whether a script that returns nothing fails the check. That
         // depends on the config's `edition`.
         let entry = EntryPoint::for_queries_of(system);
-        Box::pin(async move { hook_result(engine.call_entry_point(call, entry).await) })
+        Some(Box::pin(async move { hook_result(engine.call_entry_point(call, entry).await) }))
     }
 }

@@ -90,15 +90,23 @@ fn item_problems(status: &Status, config: &Config) -> BTreeMap<String, String> {
 
 /// Returns why an item fails on this server, whose id is `me`; `None` if it does not.
 fn failure_reason(item: &ItemStatus, me: &str, config: &Config) -> Option<String> {
-    let is_failing = item.holders.iter().any(|holder| {
-        holder.server == me
-            && matches!(holder.state, ItemState::Failing | ItemState::Releasing | ItemState::Unclean)
-    });
+    let is_failing =
+        item.holders.iter().filter(|holder| holder.server == me).any(|holder| match holder.state {
+            ItemState::Failing | ItemState::Releasing | ItemState::Unclean => true,
+            ItemState::Acquiring => item.failure.as_ref().is_some_and(|failure| failure.failures > 0),
+            _ => false,
+        });
     // A script's `preflight` hook tests whether this server could take the item over. It is listed
     // among the checks only while it fails.
     let has_preflight = item.checks.iter().any(|check| check.check == PREFLIGHT_CHECK);
-    if !is_failing && !has_preflight {
-        return None;
+    let is_unhealthy = item.unhealthy_on.iter().any(|server| server == me);
+    let inconclusive = item
+        .checks
+        .iter()
+        .find(|check| check.unanswered)
+        .and_then(|check| check.error.as_ref().map(|error| format!("{}: {error}", check.check)));
+    if !is_failing && !has_preflight && !is_unhealthy {
+        return inconclusive;
     }
 
     // The configured checks are matched with those of the status by their position.
@@ -113,7 +121,7 @@ fn failure_reason(item: &ItemStatus, me: &str, config: &Config) -> Option<String
     without_roles
         .checks
         .retain(|check| !configured.next().is_some_and(Check::tests_a_role) || check.failures > 0);
-    without_roles.local_problem()
+    without_roles.local_problem().or(inconclusive)
 }
 
 /// Returns the errors of the scripts of pools that have been failing for a while.

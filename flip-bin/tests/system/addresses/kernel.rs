@@ -85,7 +85,7 @@ fn moves_and_returns(cluster: &Cluster, take: impl Fn(&Lab), text: &str, give: i
     wait_held(cluster.lab(), vip(0), TIMEOUT, elsewhere).unwrap();
     cluster.wait_for(0, TIMEOUT, |status| why(status) == Some(text)).unwrap();
     cluster.wait_for(1, TIMEOUT, |status| status.items[0].unhealthy_on == ["h0"]).unwrap();
-    cluster.wait_healthy(TIMEOUT).unwrap();
+    cluster.wait_for(1, TIMEOUT, |status| status.summary.starts_with("degraded: h0 is no standby")).unwrap();
     let given = Instant::now();
     give(cluster.lab());
     cluster

@@ -1,10 +1,11 @@
 //! Changes of addresses that only a host can find fault with. They are typed on the voter, which
 //! has no part in the addresses.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use flip_tests::cluster::{Cluster, ClusterSpec};
-use flip_tests::lab::vip;
+use flip_tests::lab::{Who, vip, vip6};
 use flip_tests::probe::Probe;
 use serde_json::json;
 
@@ -40,6 +41,7 @@ fn what_no_host_could_bring_up_is_refused_and_costs_no_request() {
         (r#"routes=[{"to": "192.0.2.0/24", "src": "198.51.100.1"}]"#, "source 198.51.100.1"),
         (r#"checks=[{"type": "exec", "command": "/no/such/check"}]"#, "/no/such/check cannot be read"),
         (r#"checks=[{"type": "postgres", "password_file": "/no/file"}]"#, "/no/file cannot be read"),
+        (r#"checks=[{"type": "tcp", "port": 81}]"#, "the new check tcp 127.0.0.1:81 fails"),
     ] {
         let why = cluster.flip(VOTER, &["item", "set", "ip", &address, setting, "--force"]).exits(1).text();
         assert!(why.contains("nothing was changed: no server could hold"), "{why}");
@@ -48,6 +50,28 @@ fn what_no_host_could_bring_up_is_refused_and_costs_no_request() {
 
     cluster.wait_healthy(TIMEOUT).unwrap();
     assert_eq!(probe.stop().unwrap().lost(), 0);
+}
+
+#[test]
+#[ignore = "system"]
+fn a_new_address_is_probed_and_an_arp_proxy_is_no_conflict() {
+    let cluster = started();
+    let add = |address: IpAddr| cluster.flip(VOTER, &["item", "add", "ip", &address.to_string()]).ok().text();
+
+    for address in [vip(1), vip6(1)] {
+        cluster.lab().add_address(Who::Client, address).unwrap();
+        let answer = add(address);
+        assert!(answer.contains(&format!("{address} is in use on eth0")), "{answer}");
+    }
+
+    for key in ["forwarding", "proxy_arp_pvlan"] {
+        let enable = || std::fs::write(format!("/proc/sys/net/ipv4/conf/eth0/{key}"), "1");
+        cluster.lab().enter(Who::Client, enable).unwrap().unwrap();
+    }
+    let without_delay = || std::fs::write("/proc/sys/net/ipv4/neigh/eth0/proxy_delay", "0");
+    cluster.lab().enter(Who::Client, without_delay).unwrap().unwrap();
+    let answer = add(vip(2));
+    assert!(!answer.contains("warning"), "{answer}");
 }
 
 #[test]

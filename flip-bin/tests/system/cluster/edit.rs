@@ -528,8 +528,8 @@ fn a_check_may_name_a_file_that_the_daemon_can_read() {
         format!("checks={}", json!([{ "type": "http", "url": url, "ca_file": &file }]))
     };
     std::fs::write(&file, "").unwrap();
-    let said = done(&local, 0, &["system", "set", "items", &check(1)]);
-    assert!(!said.contains("warning"), "{said}");
+    let said = done(&local, 0, &["system", "set", "items", &check(1), "--allow-unserved"]);
+    assert!(!said.contains("cannot be read"), "{said}");
     std::fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     std::os::unix::fs::chown(&file, Some(65534), None).unwrap();
     let said = done(&local, 0, &["system", "set", "items", &check(2), "--allow-unserved"]);

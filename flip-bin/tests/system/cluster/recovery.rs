@@ -207,7 +207,7 @@ fn wrong_commands_are_undone() {
 
     type_line(&cluster, "for id in h0 h1 h2; do flip drain --no-wait $id || exit; done");
     let is_stranded =
-        |status: &Status| status.problems().any(|it| it == "no server is eligible for 10.77.0.200");
+        |status: &Status| status.problems().any(|it| it.starts_with("no server is eligible for 10.77.0.200"));
     cluster.wait_for(0, TIMEOUT, is_stranded).unwrap();
     let [undrain] = code("All servers that may hold an item are drained.");
     type_line(&cluster, &undrain);

@@ -112,8 +112,10 @@ fn a_new_user_gets_a_moving_address_by_the_quick_start() {
     let took = begun.elapsed();
     println!("from the package to an address that moved: {took:?}");
     assert!(took < Duration::from_secs(300), "{took:?}");
-    let said = machines[0].type_in(check).unwrap();
-    assert!(said.contains("system ip changed"), "{said}");
+
+    machines[0].type_in("systemd-run python3 -m http.server 80").unwrap();
+    let type_check = || text(&machines[0].run(check).unwrap());
+    until("the check is admitted", TIMEOUT, type_check, || type_check().contains("system ip changed"));
 }
 
 #[test]

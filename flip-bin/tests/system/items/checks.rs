@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use flip_core::event::ItemState;
 use flip_core::internal::link_compat::LinkCompatState;
-use flip_core::status::{CheckHealth, Status};
+use flip_core::status::{CheckHealth, CheckStatus, Status};
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Lab, Process, Who, host_ip, vip};
 use flip_tests::postgres::{self, Certificate, PORT, Pooler, Postgres};
@@ -194,14 +194,12 @@ fn databases_are_asked_over_tls_and_from_the_address_that_is_set() {
     let _database = Postgres::encrypted(&lab, Who::Host(0), &certificate).unwrap();
     let _pooler = Pooler::encrypted(&lab, Who::Host(0), &certificate).unwrap();
     launch(&mut cluster);
-    let through =
-        |status: &Status| status.items.iter().all(|item| item.checks[0].health != CheckHealth::Unproven);
+    let has_run = |check: &CheckStatus| check.health != CheckHealth::Unproven || check.unanswered;
+    let through = |status: &Status| status.items.iter().all(|item| has_run(&item.checks[0]));
     let status = cluster.wait_for(0, TIMEOUT, through).unwrap();
     for (item, (check, expected)) in status.items.iter().zip(&table) {
         let [found] = item.checks.as_slice() else { panic!("one check: {item:?}") };
-        // A check whose login is refused counts as healthy as soon as no server has the item.
-        let has_passed = found.health == CheckHealth::Healthy && !found.unanswered;
-        assert_eq!(has_passed, expected.is_none(), "{check}: {found:?}");
+        assert_eq!(found.health == CheckHealth::Healthy, expected.is_none(), "{check}: {found:?}");
         if let Some(part) = expected {
             assert!(found.error.as_ref().is_some_and(|error| error.contains(part)), "{check}: {found:?}");
         }

@@ -188,6 +188,12 @@ fn a_server_that_does_not_reach_its_witness_takes_nothing() {
     cluster.wait_healthy(TIMEOUT).unwrap();
     let held = holders.stop().unwrap();
     assert_eq!(held.without(&[0]).taken_in(vip(0), split, heal), 0, "h1 does not reach its witness");
+
+    let ignore_pings = || std::fs::write("/proc/sys/net/ipv4/icmp_echo_ignore_all", "1");
+    cluster.lab().enter(Who::Client, ignore_pings).unwrap().unwrap();
+    cluster
+        .wait_for(0, TIMEOUT, |status| status.summary.contains("cannot fail over (h1: its witness"))
+        .unwrap();
 }
 
 #[test]

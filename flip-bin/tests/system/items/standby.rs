@@ -111,7 +111,7 @@ fn a_cluster_that_could_not_lose_a_server_is_not_healthy() {
     status_says(
         &local,
         1,
-        "\nbecause x and y are active nowhere: unhealthy on a, b and c\nnext: `flip why x` ",
+        "\nbecause x and y are active nowhere: unhealthy on a, b and c (a: /bin/sh failed with exit code 1: no disk)\nnext: `flip why x` ",
     );
 }
 

@@ -16,6 +16,8 @@ pub(crate) enum NodeTimer {
     ProbeTimeout(usize),
     /// Ping the witness again, while no other voter answers.
     Witness,
+    /// Ping the witness while all is well.
+    WitnessWatch,
     /// Ping this server, unless it pings first.
     ProbeTurn(usize),
     /// Ping the servers that are not up.
@@ -77,6 +79,8 @@ pub(crate) enum NodeTimer {
     Check(usize),
     /// The link of an item has been up for long enough to be usable again.
     LinkRecovery,
+    /// Stop waiting for a `notify` program.
+    NotifyTimeout,
     /// This node's own address has been gone for long enough to give up items.
     OwnAddress,
     /// Look for items that belong only to servers with another config.
@@ -116,6 +120,7 @@ impl NodeTimer {
             Self::Item(item) => Self::Item(to.item(item)?),
             Self::Check(check) => Self::Check(checks.get(check).copied().flatten()?),
             Self::Witness
+            | Self::WitnessWatch
             | Self::Greet
             | Self::Seeds
             | Self::Discovery
@@ -141,6 +146,7 @@ impl NodeTimer {
             | Self::ContinueSteps
             | Self::WarmUpEnd
             | Self::LinkRecovery
+            | Self::NotifyTimeout
             | Self::OwnAddress
             | Self::Inheritance
             | Self::FirstHome

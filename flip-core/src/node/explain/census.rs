@@ -166,12 +166,7 @@ impl Observer<'_> {
         let ids = with_problem.chain(gossip.unclean_items()).chain(in_use).chain(external);
 
         let by_health = cx.config.checked_items().chain(self.items.fitness.items_with_faults(self.base));
-        let noted = self
-            .items
-            .fitness
-            .notified_items()
-            .chain(self.items.host.items_without_arp())
-            .chain(ids.filter_map(|id| cx.find_item(id)));
+        let noted = self.items.host.items_without_arp().chain(ids.filter_map(|id| cx.find_item(id)));
         by_settings.chain(by_health).chain(noted)
     }
 }

@@ -1,7 +1,7 @@
 //! Exposed items: no server could take them if their holder died or stopped. Reporting them with
 //! the reasons lets an operator fix the problem before it causes an outage.
 //!
-//! The status and the metrics call `Observer::exposed_items`. Seven groups are reported:
+//! The status and the metrics call `Observer::exposed_items`. Eight groups are reported:
 //!
 //! 1. Items without a standby, grouped by their reasons.
 //! 2. Items with a lease, while the voters change or some voter cannot grant leases.
@@ -10,6 +10,7 @@
 //! 5. All items, while a server counts as up only because another one says so.
 //! 6. Items that `observe` does not find on their holder, or for which it keeps failing.
 //! 7. Items that follow a role which several servers claim.
+//! 8. Faults that leave each item a standby for now (`spare_faults`).
 //!
 //! An item of the first group is not repeated in the next four.
 
@@ -24,7 +25,7 @@ use crate::node::explain::Observer;
 use crate::node::explain::census::Census;
 use crate::node::explain::standby::StandbyObstacle;
 use crate::node::items::base::LowerLayers;
-use crate::placement::plan::{self, ClusterState, TakeoverBlocker, UnprotectedItem};
+use crate::placement::plan::{self, ClusterState, KnownFaults, TakeoverBlocker, UnprotectedItem};
 use crate::report::hint::{join_first_names, pluralize};
 use crate::report::status::{ExposureCause, ExposureStatus};
 
@@ -62,7 +63,10 @@ impl Observer<'_> {
         ];
         let unwatched =
             self.exposure_by_observe(census).into_iter().chain(self.exposure_by_shared_roles(now));
-        Some(unwatched.chain(without_standby).chain(uncertain.into_iter().flatten()).collect())
+        let faulty = groups.keys().filter(|reasons| reasons.cause == ExposureCause::Trouble);
+        let named = faulty.flat_map(|reasons| &reasons.by_server).map(|(server, _)| *server).collect();
+        let spare = self.spare_faults(census, &named);
+        Some(unwatched.chain(without_standby).chain(uncertain.into_iter().flatten()).chain(spare).collect())
     }
 
     /// Groups the items without a standby by their reasons, except for those that a host has
@@ -74,9 +78,11 @@ impl Observer<'_> {
     ) -> BTreeMap<ExposureReasons, Vec<UnprotectedItem>> {
         let pending_voters = self.pending_voters();
         let config = &self.base.cx.config;
-        let is_harmless = |at, server| self.is_standby_although_unhealthy(at, server);
-        let mut unprotected =
-            plan::unprotected_items_given_faults(config, state, census.examined(), &is_harmless);
+        let faults = KnownFaults {
+            is_harmless: &|at, server| self.is_standby_although_unhealthy(at, server),
+            withholds_vote: &|voter| self.vote_obstacle(voter).is_some(),
+        };
+        let mut unprotected = plan::unprotected_items_given_faults(config, state, census.examined(), &faults);
         // A server that is still trying to start the item is no holder to be replaced.
         unprotected.retain(|UnprotectedItem { item, holder, .. }| {
             self.items.table.state_on(self.base, *holder, *item) == ItemState::Active
@@ -121,7 +127,7 @@ impl Observer<'_> {
                     by_server: Vec::new(),
                 };
             }
-            TakeoverBlocker::Quorum => self.absent_voters(),
+            TakeoverBlocker::Quorum => self.missing_votes(exposed.holder),
             TakeoverBlocker::Servers => {
                 others.map(|server| (server, self.standby_obstacle(at, server))).collect()
             }
@@ -141,16 +147,22 @@ impl Observer<'_> {
         ExposureReasons { cause, lacks_votes: exposed.because == TakeoverBlocker::Quorum, by_server }
     }
 
-    /// Returns the voters that are down or have left.
-    fn absent_voters(&self) -> Vec<(usize, StandbyObstacle)> {
-        let mut absent = Vec::new();
-        for &voter in &self.base.cx.config.voters {
+    /// Returns the voters that would not vote a holder down.
+    fn missing_votes(&self, holder: usize) -> Vec<(usize, StandbyObstacle)> {
+        let config = &self.base.cx.config;
+        let mut missing = Vec::new();
+        for &voter in config.voters.iter().filter(|voter| **voter != holder) {
             if let Some(mut obstacle) = self.absence_reason(voter) {
-                obstacle.reason = format!("needed for a quorum, but {}", obstacle.reason);
-                absent.push((voter, obstacle));
+                // With a quorum of one, it is the standby that is missed.
+                if config.quorum > 1 {
+                    obstacle.reason = format!("needed for a quorum, but {}", obstacle.reason);
+                }
+                missing.push((voter, obstacle));
+            } else if let Some(reason) = self.vote_obstacle(voter) {
+                missing.push((voter, StandbyObstacle::fault(reason)));
             }
         }
-        absent
+        missing
     }
 
     /// Returns the running servers that await promotion to voter, or the command for it, while the

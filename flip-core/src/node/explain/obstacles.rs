@@ -125,9 +125,8 @@ impl Observer<'_> {
     fn fitness_obstacles(&self, at: ItemRef, server: usize, now: Time) -> Vec<PlacementObstacle> {
         let mut obstacles = Vec::new();
         let is_local = server == self.base.cx.config.me;
-        // An item is *unusable* here while its link has a fault or its `notify` program still runs.
-        // `returns_in_ms` is set if that ends by itself, for example once a repaired link has been
-        // up for long enough.
+        // An item is *unusable* here while its link has a fault. `returns_in_ms` is set once the
+        // link is repaired, and only has to stay up for long enough.
         let unusable = if is_local { self.items.fitness.unusable_status(self.base, at, now) } else { None };
         let returns_in_ms = unusable.as_ref().and_then(|unusable| unusable.returns_in_ms);
 
@@ -141,15 +140,17 @@ impl Observer<'_> {
 
         match fitness {
             Fitness::Fit => {}
+            // Only an older release counts that as unfit.
             Fitness::Young | Fitness::Unproven if fault == Some(FaultKind::Notify) => {
-                obstacles.push(PlacementObstacle::Preparing { for_ms: returns_in_ms });
+                obstacles.push(PlacementObstacle::Preparing { for_ms: None });
             }
             Fitness::Young | Fitness::Unproven => {
                 obstacles.push(PlacementObstacle::Unproven { returns_in_ms });
             }
             Fitness::Unhealthy if is_local => {
                 let checks = self.items.fitness.check_status(at, now).into_iter();
-                let failed = checks.filter(|check| check.health == CheckHealth::Unhealthy);
+                let failed =
+                    checks.filter(|check| check.health == CheckHealth::Unhealthy || check.unanswered);
                 let checks =
                     failed.map(|check| FailedCheck { check: check.check, error: check.error }).collect();
                 let ongoing = unusable.filter(|unusable| unusable.returns_in_ms.is_none());

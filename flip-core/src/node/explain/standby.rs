@@ -81,10 +81,11 @@ impl Observer<'_> {
 
     /// Phrases a server's fault: first its kind, which all clients may read, and then the server's
     /// own words.
-    fn describe_fault(&self, at: ItemRef, server: usize, kind: FaultKind) -> String {
+    pub(super) fn describe_fault(&self, at: ItemRef, server: usize, kind: FaultKind) -> String {
         let what = match kind {
             FaultKind::Unusable => "unusable",
             FaultKind::Check => "health check fails",
+            FaultKind::NoResult | FaultKind::StaleResult => "health check cannot run",
             FaultKind::Role => "does not have the role",
             FaultKind::Old => "recovering",
             FaultKind::Preflight => "not ready",
@@ -116,6 +117,16 @@ impl Observer<'_> {
             }
             _ => false,
         }
+    }
+
+    /// Returns why a voter that is up would not vote a dead server down.
+    pub(super) fn vote_obstacle(&self, voter: usize) -> Option<String> {
+        let LowerLayers { gossip, members, .. } = self.base;
+        if self.base.is_in_partial_cut(voter) {
+            return Some(NO_QUORUM_FAULT.to_owned());
+        }
+        let witness = gossip.silent_witness(members, voter).filter(|_| members.view.is_up(voter))?;
+        Some(format!("its witness {witness} does not answer pings"))
     }
 
     /// Returns why a server is absent; none unless it is down or has left.

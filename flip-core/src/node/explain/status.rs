@@ -222,12 +222,14 @@ impl Observer<'_> {
         })
     }
 
-    fn is_unhealthy(&self, at: ItemRef, server: usize) -> bool {
+    pub(super) fn is_unhealthy(&self, at: ItemRef, server: usize) -> bool {
         match self.fault_on(server, at) {
             None => false,
             Some(FaultKind::Missing) => true,
-            // Its checks pass again, so its holder serves it.
-            Some(FaultKind::Old) if self.items.table.state_on(self.base, server, at) == ItemState::Active => {
+            // No check fails at present, so its holder serves it.
+            Some(FaultKind::Old | FaultKind::NoResult)
+                if self.items.table.state_on(self.base, server, at) == ItemState::Active =>
+            {
                 false
             }
             Some(_) => self.items.fitness.fitness_on(self.base, server, at) == Fitness::Unhealthy,

@@ -46,7 +46,9 @@ impl Observer<'_> {
         }
 
         for server in not_yet_holding {
-            if server == cx.config.me {
+            if still_holding.iter().any(|holder| self.items.awaits_notify(self.base, at, *holder, server)) {
+                waits.push(WaitReason::Notify { server: cx.server_name(server) });
+            } else if server == cx.config.me {
                 self.add_local_wait_reasons(at, now, &mut waits);
             } else if members.view.is_live(server) {
                 let state = self.items.table.state_on(self.base, server, at);
@@ -195,6 +197,7 @@ impl Observer<'_> {
             }
             AcquireBlocker::Probe(_) => self.probe_wait_reason(at, now)?,
             AcquireBlocker::FirstHome { .. } => WaitReason::Settling,
+            AcquireBlocker::Notify => WaitReason::Notify { server: cx.server_name(cx.config.me) },
             AcquireBlocker::OtherVersion => WaitReason::ReplacedSystem,
             AcquireBlocker::Lease => {
                 let lease = self.base.leases.explain(cx, at, now);

@@ -19,9 +19,10 @@ use crate::node::membership::Membership;
 use crate::report::status::PROBLEMS_FACT;
 use crate::wire::message::{MemberId, Message, ScriptFacts};
 
-/// The form of [`ServerScriptFacts::lacks_quorum`] on the wire. As a fact, older releases pass it
-/// on.
+/// The form of [`ServerScriptFacts::lacks_quorum`] and [`ServerScriptFacts::silent_witness`] on the
+/// wire. As facts, older releases pass them on.
 const NO_QUORUM_FACT: &str = "flip/no-quorum";
+const SILENT_WITNESS_FACT: &str = "flip/silent-witness";
 
 /// A script's change to this node's facts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,6 +51,8 @@ pub(crate) struct ServerScriptFacts {
     inactive: BTreeSet<String>,
     /// True if it has had no quorum for a while; see `items::fitness::partial_cut`.
     pub(crate) lacks_quorum: bool,
+    /// The address of its witness, if that does not answer.
+    silent_witness: Option<String>,
 }
 
 impl Gossip {
@@ -86,9 +89,31 @@ impl Gossip {
         Ok("published to all servers".to_owned())
     }
 
-    /// Tells all servers whether this node lacks a quorum, unless its scripts have left no room.
+    /// Tells all servers whether this node lacks a quorum.
     pub(crate) fn publish_lack_of_quorum(&mut self, cx: &mut Ctx, members: &Membership, lacks_quorum: bool) {
-        let mut published = ServerScriptFacts { lacks_quorum, ..self.own_script_facts(cx) };
+        self.publish_if_room(cx, members, ServerScriptFacts { lacks_quorum, ..self.own_script_facts(cx) });
+    }
+
+    /// Tells all servers if this node's witness has fallen silent, or answers again.
+    pub(crate) fn publish_witness_state(&mut self, cx: &mut Ctx, members: &Membership) {
+        let silent_witness = members.witness.silent().map(|address| address.to_string());
+        let published = self.scripts.servers.get(&cx.config.me).and_then(|own| own.silent_witness.as_ref());
+        if silent_witness.as_ref() != published {
+            self.publish_if_room(
+                cx,
+                members,
+                ServerScriptFacts { silent_witness, ..self.own_script_facts(cx) },
+            );
+        }
+    }
+
+    /// Returns the witness of a server, if it has published that this does not answer.
+    pub(crate) fn silent_witness(&self, members: &Membership, server: usize) -> Option<&str> {
+        self.script_facts_of(members, server)?.silent_witness.as_deref()
+    }
+
+    /// Publishes a fact of the node itself, unless the scripts have left no room.
+    fn publish_if_room(&mut self, cx: &mut Ctx, members: &Membership, mut published: ServerScriptFacts) {
         if !published.is_within_limits() {
             published.facts.remove(PROBLEMS_FACT);
         }
@@ -168,6 +193,7 @@ impl Gossip {
             generation: message.about.generation,
             seq: message.seq,
             lacks_quorum: facts.remove(NO_QUORUM_FACT).is_some(),
+            silent_witness: facts.remove(SILENT_WITNESS_FACT),
             facts,
             inactive: message.inactive.into_iter().collect(),
         };
@@ -269,7 +295,8 @@ impl ServerScriptFacts {
 
     fn wire_facts(&self) -> impl Iterator<Item = (&str, &str)> {
         let facts = self.facts.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-        facts.chain(self.lacks_quorum.then_some((NO_QUORUM_FACT, "")))
+        let witness = self.silent_witness.as_deref().map(|address| (SILENT_WITNESS_FACT, address));
+        facts.chain(self.lacks_quorum.then_some((NO_QUORUM_FACT, ""))).chain(witness)
     }
 
     /// Returns their approximate size in a datagram.

@@ -229,7 +229,10 @@ fn an_operator_has_it_tried_again_at_once() {
     assert_eq!(single.end(Ok(())).action, HookAction::Down);
     assert_eq!(single.state(0), ItemState::Failing);
     let status = single.node.status(single.now);
-    assert_eq!(status.problems().next().as_deref(), Some("0 is active nowhere: hooks fail on a"));
+    assert_eq!(
+        status.problems().next().as_deref(),
+        Some("0 is active nowhere: hooks fail on a (a: exit code 1)")
+    );
     single.command(retry("0")).expect("it waits");
     assert_eq!(single.running.len(), 1);
     single.end(Ok(()));

@@ -57,6 +57,7 @@ impl NodeParts {
         match timer {
             NodeTimer::Case(server) => members.advance_case(cx, server),
             NodeTimer::ProbeTimeout(server) => members.on_probe_timeout(cx, server),
+            NodeTimer::WitnessWatch => members.watch_witness(cx),
             NodeTimer::Witness => members.poll_witness(cx),
             NodeTimer::ProbeTurn(server) => {
                 let has_heartbeat = base.has_heartbeat(base.cx.config.me) && base.has_heartbeat(server);
@@ -121,6 +122,7 @@ impl NodeParts {
             NodeTimer::Check(check) => {
                 items.fitness.on_check_timer(base, &mut items.table, &items.assignment, check)
             }
+            NodeTimer::NotifyTimeout => items.fitness.expire_notify_waits(base, &mut items.table),
             NodeTimer::LinkRecovery => items.fitness.run_link_timer(base, &mut items.table),
             NodeTimer::Stay => {
                 let stays = items.collect_stay_updates(base);

@@ -9,6 +9,7 @@
 mod respond;
 #[cfg(test)]
 mod tests;
+mod trial;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,11 +20,11 @@ pub(super) use self::respond::ProposedConfig;
 use super::ReplicaManager;
 use super::precheck::Precheck;
 use super::verification::Verification;
-use crate::base::id::{ItemRef, ServerHash};
+use crate::base::id::ServerHash;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::Model;
-use crate::interface::{Effect, HostProblem};
+use crate::interface::{Effect, HostFindings, HostInspection};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -57,7 +58,7 @@ pub(super) struct Inquiries {
 
 /// What becomes of the result of an `Effect::InspectHost`.
 pub(super) enum Inspection {
-    Answer(PendingAnswer),
+    Answer(Box<PendingAnswer>),
     /// It is about the new definitions of items that this server holds, in this config.
     Redefinitions(Arc<Model>),
 }
@@ -98,16 +99,10 @@ impl Inquiries {
     }
 
     /// Has the driver find out what this host lacks for some items of a config.
-    pub(super) fn inspect_host(
-        &mut self,
-        cx: &mut Ctx,
-        config: Arc<Model>,
-        items: Vec<ItemRef>,
-        inspection: Inspection,
-    ) {
+    pub(super) fn inspect_host(&mut self, cx: &mut Ctx, inspection: HostInspection, purpose: Inspection) {
         let id = self.take_id();
-        self.inspections.insert(id, inspection);
-        cx.emit(Effect::InspectHost { id, config, items });
+        self.inspections.insert(id, purpose);
+        cx.emit(Effect::InspectHost { id, inspection });
     }
 
     fn record_answer(&mut self, id: u64, server: String, answer: Answer) {
@@ -205,15 +200,15 @@ impl ReplicaManager {
         base: &mut LowerLayers,
         items: &mut Items,
         id: u64,
-        problems: Vec<HostProblem>,
+        findings: HostFindings,
     ) {
         match self.replica.inquiries.inspections.remove(&id) {
             Some(Inspection::Answer(pending)) => {
-                self.finish_answer(base, pending, problems);
+                self.finish_answer(base, *pending, findings);
                 self.advance_inquiries(base, items);
             }
             Some(Inspection::Redefinitions(config)) => {
-                self.on_redefinitions_inspected(base, items, &config, problems);
+                self.on_redefinitions_inspected(base, items, &config, findings.problems);
             }
             None => {}
         }

@@ -7,7 +7,8 @@
 //!
 //! A change is refused if an item that a server holds now would have none: some server says that it
 //! cannot hold the item, and none says that it can. So a silent server blocks nothing, and proves
-//! nothing. Any other problem is a warning.
+//! nothing. Neither does a drained server, which may stop at any time. Any other problem is a
+//! warning.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,8 +22,7 @@ use crate::base::fitness::Fitness;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
 use crate::catalog::CatalogKey;
-use crate::config::ItemProperty;
-use crate::config::{Model, ModelItem};
+use crate::config::{DEFAULT_PROBE_MS, ItemProperty, Model, ModelItem};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::report::hint::join_first_names;
@@ -31,8 +31,12 @@ use crate::wire::inquiry::{ProposedChange, Question, Topic};
 /// How long the servers have to answer, and how much longer for each item of the config.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const PER_ITEM_ANSWER_TIMEOUT: Duration = Duration::from_micros(100);
+/// How much longer they have at most for a health check. An edit must end within its own timeout.
+const MAX_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long they have once their answers can only add warnings.
-const WARNING_TIMEOUT: Duration = Duration::from_millis(250);
+const WARNING_TIMEOUT: Duration = Duration::from_millis(250 + DEFAULT_PROBE_MS);
+
+pub(super) const DRAINED_REASON: &str = "it is drained: undrain it";
 
 /// The most reasons that a refusal lists.
 const MAX_LISTED_REASONS: usize = 8;
@@ -97,11 +101,35 @@ impl Precheck {
         self.began + if is_decided { WARNING_TIMEOUT } else { self.timeout }
     }
 
-    fn drop_confirmed_items(&mut self) {
-        for item in self.inquiry.answers.values().flat_map(|answer| &answer.confirmed) {
-            self.at_stake.remove(item);
+    fn drop_confirmed_items(&mut self, base: &LowerLayers) {
+        for (server, answer) in &self.inquiry.answers {
+            for item in answer.confirmed.iter().filter(|item| can_vouch_for(base, server, **item)) {
+                self.at_stake.remove(item);
+            }
         }
     }
+
+    /// Returns the answers and the requests. An item that only drained servers have confirmed counts
+    /// as unconfirmed.
+    fn finish(self) -> (Answers, Vec<EditRequest>) {
+        let mut answers = self.inquiry.answers;
+        for answer in answers.values_mut() {
+            let (void, valid): (Vec<_>, _) =
+                answer.confirmed.iter().partition(|item| self.at_stake.contains(item));
+            answer.confirmed = valid;
+            for item in void {
+                answer.add_problem(ItemId(item), DRAINED_REASON, true);
+            }
+        }
+        (answers, self.requests)
+    }
+}
+
+/// Returns whether a server's word counts that it could hold an item.
+fn can_vouch_for(base: &LowerLayers, id: &str, item: u64) -> bool {
+    let LowerLayers { cx, members, gossip, .. } = base;
+    let Some(server) = cx.config.servers.with_id(id) else { return true };
+    !gossip.is_drained(cx, server) || gossip.is_active_on(members, server, ItemId(item))
 }
 
 impl Replica {
@@ -110,11 +138,13 @@ impl Replica {
         let servers = possible_holders(&config, &items);
         let id = |item: &AffectedItem| config.item_at(item.at).id.0;
         let at_stake = items.iter().filter(|item| item.standing > Standing::Unserved).map(id).collect();
+        let checks = items.iter().flat_map(|item| config.item_checks(item.at));
+        let check_time = checks.map(|check| check.timeout).max().unwrap_or_default().min(MAX_CHECK_TIMEOUT);
         let items = items.iter().map(id).collect();
         let inquiry = self.inquiries.open(Question { items, topic: Topic::Precheck(change) }, servers);
 
         let item_count = u32::try_from(config.item_count()).unwrap_or(u32::MAX);
-        let timeout = ANSWER_TIMEOUT + PER_ITEM_ANSWER_TIMEOUT * item_count;
+        let timeout = ANSWER_TIMEOUT + PER_ITEM_ANSWER_TIMEOUT * item_count + check_time;
         let precheck =
             Precheck { inquiry, requests, own_config: Some(config), at_stake, began: now, timeout };
         let running = self.inquiries.precheck.replace(precheck);
@@ -128,7 +158,7 @@ impl ReplicaManager {
         self.ask_this_server(base, items);
 
         let Some(precheck) = &mut self.replica.inquiries.precheck else { return };
-        precheck.drop_confirmed_items();
+        precheck.drop_confirmed_items(base);
         let mut awaited = precheck.inquiry.reachable(base);
         awaited.retain(|server| !precheck.inquiry.has_answer_of(&base.cx, *server));
         if !awaited.is_empty() && base.cx.now < precheck.deadline() {
@@ -138,8 +168,9 @@ impl ReplicaManager {
             return;
         }
 
-        let Some(Precheck { inquiry, requests, .. }) = self.replica.inquiries.precheck.take() else { return };
-        let answers = Arc::new(inquiry.answers);
+        let Some(precheck) = self.replica.inquiries.precheck.take() else { return };
+        let (answers, requests) = precheck.finish();
+        let answers = Arc::new(answers);
         for request in requests.into_iter().rev() {
             let request = EditRequest { answers: Some(Arc::clone(&answers)), ..request };
             self.replica.queued.requests.push_front(request);
@@ -183,7 +214,7 @@ pub(super) fn affected_items(
         return Vec::new();
     }
 
-    let by_address = items_by_address(&base.cx.config);
+    let running = RunningItems::new(base, wanted);
     let mut affected = Vec::new();
     for (system, spec) in wanted.systems.iter().enumerate() {
         let is_whole_system = is_everything || systems.contains(spec.name.as_str());
@@ -194,12 +225,8 @@ pub(super) fn affected_items(
         };
         positions.sort_unstable();
 
-        for (position, item) in positions.into_iter().map(|at| (at, &spec.items[at])) {
-            // An address is the same service to its clients, even under a new name.
-            let renamed = addresses(item).find_map(|address| by_address.get(&address).copied());
-            let before = base.cx.find_item(item.id).or(renamed);
-            let standing = before.map_or(Standing::Unserved, |before| standing(base, wanted, before));
-            affected.push(AffectedItem { at: ItemRef { system, item: position }, standing });
+        for at in positions.into_iter().map(|item| ItemRef { system, item }) {
+            affected.push(AffectedItem { at, standing: running.standing(at) });
         }
     }
     affected
@@ -210,16 +237,51 @@ fn systems_of<'c>(config: &'c Model, id: &str) -> impl Iterator<Item = &'c str> 
     systems.map(|system| config.systems[*system].name.as_str())
 }
 
-fn addresses(item: &ModelItem) -> impl Iterator<Item = IpAddr> {
+pub(super) fn addresses(item: &ModelItem) -> impl Iterator<Item = IpAddr> {
     item.ip.iter().flat_map(|ip| &ip.parts).map(|part| part.net.addr())
 }
 
-fn items_by_address(config: &Model) -> BTreeMap<IpAddr, ItemRef> {
-    let mut by_address = BTreeMap::new();
-    for at in config.items_with(ItemProperty::Addressed) {
-        by_address.extend(addresses(config.item_at(at)).map(|address| (address, at)));
+/// Finds the items of a proposed config in the running one. Each `at` is a proposed position.
+pub(super) struct RunningItems<'a> {
+    base: &'a LowerLayers,
+    pub(super) proposed: &'a Model,
+    by_address: BTreeMap<IpAddr, ItemRef>,
+}
+
+impl<'a> RunningItems<'a> {
+    pub(super) fn new(base: &'a LowerLayers, proposed: &'a Model) -> Self {
+        let config = &base.cx.config;
+        let mut by_address = BTreeMap::new();
+        for at in config.items_with(ItemProperty::Addressed) {
+            by_address.extend(addresses(config.item_at(at)).map(|address| (address, at)));
+        }
+        Self { base, proposed, by_address }
     }
-    by_address
+
+    pub(super) fn has(&self, address: IpAddr) -> bool {
+        self.by_address.contains_key(&address)
+    }
+
+    pub(super) fn position_of(&self, at: ItemRef) -> Option<ItemRef> {
+        let item = self.proposed.item_at(at);
+        // An address is the same service to its clients, even under a new name.
+        let renamed = || addresses(item).find_map(|address| self.by_address.get(&address).copied());
+        self.base.cx.find_item(item.id).or_else(renamed)
+    }
+
+    pub(super) fn standing(&self, at: ItemRef) -> Standing {
+        self.position_of(at).map_or(Standing::Unserved, |before| standing(self.base, self.proposed, before))
+    }
+
+    /// Returns whether an item stays up as it is.
+    pub(super) fn is_unchanged(&self, at: ItemRef) -> bool {
+        let (old, new) = (&self.base.cx.config, self.proposed);
+        let system = &new.systems[at.system];
+        self.position_of(at).is_some_and(|before| {
+            old.systems[before.system].is_same_for_hooks(system)
+                && system.are_specs_same_for_hooks(old.item_at(before), new.item_at(at))
+        })
+    }
 }
 
 /// Returns the standing of an item of the running config, among the servers that `wanted` keeps.

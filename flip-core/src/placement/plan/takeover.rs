@@ -48,21 +48,24 @@ pub enum TakeoverBlocker {
 pub fn unprotected_items(config: &Config, cluster: impl Into<ClusterState>) -> Vec<UnprotectedItem> {
     let config = &Model::from(config);
     let follows_role = |at, _| config.item_checks(at).any(Check::tests_a_role);
-    unprotected_items_given_faults(
-        config,
-        &cluster.into(),
-        &Vec::from_iter(config.item_refs()),
-        &follows_role,
-    )
+    let faults = KnownFaults { is_harmless: &follows_role, withholds_vote: &|_| false };
+    unprotected_items_given_faults(config, &cluster.into(), &Vec::from_iter(config.item_refs()), &faults)
 }
 
-/// Like [`unprotected_items`], among some items, for a caller that knows why servers are unhealthy.
-/// Such a server counts as a standby if `is_harmless(item, server)` is true.
+/// What a node knows of the servers beyond a [`ClusterState`].
+pub(crate) struct KnownFaults<'a> {
+    /// Returns whether a server is a standby for an item, although the item is unhealthy there.
+    pub(crate) is_harmless: &'a dyn Fn(ItemRef, usize) -> bool,
+    /// Returns whether a voter that is up would not vote a dead server down.
+    pub(crate) withholds_vote: &'a dyn Fn(usize) -> bool,
+}
+
+/// Like [`unprotected_items`], among some items, for a caller that knows the faults of the servers.
 pub(crate) fn unprotected_items_given_faults(
     config: &Model,
     state: &ClusterState,
     items: &[ItemRef],
-    is_harmless: &dyn Fn(ItemRef, usize) -> bool,
+    faults: &KnownFaults<'_>,
 ) -> Vec<UnprotectedItem> {
     let mut unprotected = Vec::new();
     // The rules are computed once for each system and holder, and serve for all of its items.
@@ -88,7 +91,7 @@ pub(crate) fn unprotected_items_given_faults(
         let rules = rules_without_holder
             .entry((item.system, holder))
             .or_insert_with(|| SystemRules::new(config, item.system, cluster));
-        if let Some(because) = takeover_blocker(config, &state.present, item, holder, rules, is_harmless) {
+        if let Some(because) = takeover_blocker(config, &state.present, item, holder, rules, faults) {
             unprotected.push(UnprotectedItem { item, holder, because });
         }
     }
@@ -103,7 +106,7 @@ fn takeover_blocker(
     at: ItemRef,
     holder: usize,
     rules: &SystemRules<HypotheticalCluster>,
-    is_harmless: &dyn Fn(ItemRef, usize) -> bool,
+    faults: &KnownFaults<'_>,
 ) -> Option<TakeoverBlocker> {
     let item = config.item_at(at);
     let votes_needed = if item.policy.isolated == IsolationPolicy::Take { 0 } else { config.quorum };
@@ -113,7 +116,8 @@ fn takeover_blocker(
     if other_voters.clone().count() < votes_needed || other_servers.peek().is_none() {
         return Some(TakeoverBlocker::Config);
     }
-    if other_voters.filter(|voter| present.is_live(**voter)).count() < votes_needed {
+    let would_vote = |voter: &&usize| present.is_live(**voter) && !(faults.withholds_vote)(**voter);
+    if other_voters.filter(would_vote).count() < votes_needed {
         return Some(TakeoverBlocker::Quorum);
     }
 
@@ -132,7 +136,7 @@ fn takeover_blocker(
     let follows_role = config.item_checks(at).any(Check::tests_a_role);
     let has_standby = other_servers.any(|server| match present.fitness(server, item) {
         Fitness::Fit => rules.may_hold(server, at.item) || (follows_role && present.is_live(server)),
-        Fitness::Unhealthy => present.is_live(server) && is_harmless(at, server),
+        Fitness::Unhealthy => present.is_live(server) && (faults.is_harmless)(at, server),
         Fitness::Young | Fitness::Unproven => false,
     });
     (!has_standby).then_some(TakeoverBlocker::Servers)

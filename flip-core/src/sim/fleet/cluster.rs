@@ -27,6 +27,7 @@ pub(crate) use self::presets::{MemberOptions, daemon_file, daemon_files, host_ip
 use self::tap::Tap;
 pub(crate) use super::Disk;
 pub(crate) use super::network::{Packet, PacketKind};
+pub(crate) use super::services::CheckFailure;
 pub(crate) use super::startup::{KEY, read_file};
 use super::{Exit, Fleet, FleetEvent, Foul, Mode, Observation, RunEvent};
 use crate::base::event::{Event, ItemState};

@@ -64,7 +64,7 @@ use crate::base::event::{Event, Reason};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
-use crate::interface::{Alert, CommandFailure, Effect, HostProblem, NodeInput, StopReason};
+use crate::interface::{Alert, CommandFailure, Effect, HostFindings, NodeInput, StopReason};
 use crate::io::{CheckCall, CheckFault, HookAction, Neighbour};
 use crate::lifecycle::{ExchangeError, LifecycleInput};
 
@@ -110,7 +110,6 @@ pub(super) enum Observation {
     Alert(Alert),
     Hook(ObservedHook),
     /// Its node has asked for something that changes nothing in this world.
-    #[cfg_attr(not(test), expect(dead_code, reason = "only unit tests look at it"))]
     Effect(Effect),
     /// It has sent a packet into the tap.
     #[cfg_attr(not(test), expect(dead_code, reason = "only unit tests have a tap"))]
@@ -188,7 +187,7 @@ enum RunEvent {
     },
     HostInspected {
         id: u64,
-        problems: Vec<HostProblem>,
+        findings: HostFindings,
     },
     ReportMissingInterfaces,
     Checked {
@@ -317,8 +316,8 @@ impl Fleet {
             }
             RunEvent::Checked { call, result } => self.feed(at, NodeInput::Checked { id: call.id, result }),
             RunEvent::Monitored { item, present } => self.feed(at, NodeInput::Monitored { item, present }),
-            RunEvent::HostInspected { id, problems } => {
-                self.feed(at, NodeInput::HostInspected { id, problems })
+            RunEvent::HostInspected { id, findings } => {
+                self.feed(at, NodeInput::HostInspected { id, findings })
             }
             RunEvent::ReportMissingInterfaces => self.report_missing_interfaces(at),
             RunEvent::Probed { item, answered } => self.feed(at, NodeInput::Probed { item, answered }),

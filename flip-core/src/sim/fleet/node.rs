@@ -107,9 +107,9 @@ impl Fleet {
                 let present = machine.services.observe(&config.item_at(item).name);
                 self.begin_work(at, HOOK_TIME, RunEvent::Monitored { item: id, present });
             }
-            Effect::InspectHost { id, config, items } => {
-                let problems = self.machines[at].services.inspect(&config, items.into_iter());
-                self.begin_work(at, HOOK_TIME, RunEvent::HostInspected { id, problems });
+            Effect::InspectHost { id, inspection } => {
+                let findings = self.machines[at].services.carry_out(&inspection);
+                self.begin_work(at, HOOK_TIME, RunEvent::HostInspected { id, findings });
             }
             Effect::Probe { item } => self.probe_for_holder(at, item),
             // There are no clients, and no programs that exchange messages.
@@ -143,6 +143,7 @@ impl Fleet {
             None => Ok(()),
             Some(CheckFailure::Refused) => Err(CheckFault::Failed("connection refused".into())),
             Some(CheckFailure::OtherRole) => Err(CheckFault::OtherRole("status 503".into())),
+            Some(CheckFailure::CannotRun) => Err(CheckFault::NotAsked("no such program".into())),
             Some(CheckFailure::TimesOut) => {
                 duration = call.timeout;
                 Err(CheckFault::Failed("timed out".into()))

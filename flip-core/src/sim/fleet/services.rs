@@ -1,15 +1,16 @@
 //! The state of the services on a machine, as its health checks and `observe` find it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use crate::base::id::{CheckRef, ItemRef};
 use crate::config::{Model, ModelItem};
-use crate::interface::HostProblem;
+use crate::interface::{HostFindings, HostInspection, HostProblem};
 
 /// The faults of the services on a machine. By default, there are none.
 #[derive(Debug, Default)]
 pub(crate) struct Services {
-    pub(in crate::sim) failing_checks: BTreeMap<CheckRef, CheckFailure>,
+    pub(crate) failing_checks: BTreeMap<CheckRef, CheckFailure>,
     /// The items whose service has ended since their last `alive` hook.
     pub(in crate::sim) crashed: BTreeSet<String>,
     /// True if a service ends right after its `alive` hook has succeeded.
@@ -18,19 +19,37 @@ pub(crate) struct Services {
     /// True if the machine is cut off from the clients' network, where its ARP probes go.
     pub(in crate::sim) is_off_lan: bool,
     pub(crate) missing_interfaces: BTreeSet<&'static str>,
+    /// The addresses for which a host outside of the cluster answers.
+    pub(crate) foreign_addresses: BTreeSet<IpAddr>,
     /// The interfaces on which `alive` fails, although nothing seems wrong with them.
     pub(in crate::sim) broken_interfaces: BTreeSet<&'static str>,
 }
 
 /// How a health check fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::sim) enum CheckFailure {
+pub(crate) enum CheckFailure {
     Refused,
     TimesOut,
     OtherRole,
+    CannotRun,
 }
 
 impl Services {
+    pub(super) fn carry_out(&self, inspection: &HostInspection) -> HostFindings {
+        let mut problems = self.inspect(&inspection.config, inspection.items.iter().copied());
+        for &(item, address) in
+            inspection.addresses.iter().filter(|it| self.foreign_addresses.contains(&it.1))
+        {
+            problems.push(HostProblem { item, reason: format!("{address} is in use"), is_fatal: true });
+        }
+
+        let failed = inspection.checks.iter().filter(|check| self.failing_checks.contains_key(check));
+        HostFindings {
+            problems,
+            failed_checks: failed.map(|check| (*check, "no answer".to_owned())).collect(),
+        }
+    }
+
     /// Returns the problems of those items whose interface is missing.
     pub(super) fn inspect(&self, config: &Model, items: impl Iterator<Item = ItemRef>) -> Vec<HostProblem> {
         let problem = |item| {

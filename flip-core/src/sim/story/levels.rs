@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
+use rand::seq::IndexedRandom;
+
 use super::Story;
 use super::plan::ItemKind;
+use super::steps::Step;
 use super::truth::{Fault, FaultPeriod};
 use crate::base::fitness::FaultKind;
 use crate::placement::plan::WhatIf;
@@ -19,6 +22,8 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(3);
 const LOSSY_GOSSIP_TIME: Duration = Duration::from_secs(10);
 /// How long after a start `observe` has found that a service has crashed.
 const FIRST_OBSERVE_TIME: Duration = Duration::from_secs(3);
+/// How long a failover may take that the status has promised.
+const FORECAST_TIME: Duration = Duration::from_secs(8);
 
 impl Story {
     pub(super) fn judge_levels(&mut self) {
@@ -90,6 +95,11 @@ impl Story {
         }
 
         if level == HealthLevel::Ok {
+            if let Some(FaultPeriod { server, fault, .. }) =
+                self.truth.present().find(|it| self.needs_repair(it))
+            {
+                return Err(format!("{} has the fault {fault:?}", name_of(*server)));
+            }
             let exposed = items.find(|(item, _)| !self.may_seem_protected(*item));
             return exposed
                 .map_or(Ok(()), |(_, spec)| Err(format!("{} would not survive a death", spec.name)));
@@ -109,6 +119,51 @@ impl Story {
             return Err("all items are served".to_owned());
         }
         Ok(())
+    }
+
+    /// Returns whether all daemons have to know of a fault of a check or of the witness, even if no
+    /// item depends on it at present.
+    fn needs_repair(&self, period: &FaultPeriod) -> bool {
+        let kind = match period.fault {
+            Fault::WitnessSilent => return self.is_known(period, 0),
+            Fault::WebServerDown | Fault::GatewayLost | Fault::CheckCannotRun => ItemKind::Web,
+            Fault::DatabaseDown => ItemKind::Database,
+            _ => return false,
+        };
+
+        let since = self.fleet.now - CATCH_UP_TIME;
+        let is_ready = period.server < self.plan.workers
+            && self.has_been_connected_since(period.server, since)
+            && !self.truth.faults_since(period.server, since).any(|fault| fault == Fault::Drained);
+        let item = self.plan.items.iter().position(|item| item.kind == kind);
+        is_ready && item.is_some_and(|item| self.is_known(period, item))
+    }
+
+    /// Cuts the power of a holder if a daemon says `ok`, and demands that its items fail over.
+    pub(super) fn test_forecast(&mut self) {
+        self.settle();
+        let says_ok = |at| self.status(at).is_some_and(|status| status.level() == HealthLevel::Ok);
+        let may_surprise = |period: &FaultPeriod| {
+            let is_harmless = matches!(period.fault, Fault::NotPrimary | Fault::CheckCannotRun);
+            !is_harmless && !(0..self.plan.items.len()).all(|item| self.is_known(period, item))
+        };
+        if !(0..self.plan.servers).any(says_ok) || self.truth.present().any(may_surprise) {
+            return;
+        }
+
+        let holders: Vec<_> =
+            self.plan.items.iter().flat_map(|item| self.fleet.holders(&item.name)).collect();
+        let Some(&victim) = holders.choose(&mut self.fleet.rng) else { return };
+        self.take(Step::Begin(victim, Fault::PoweredOff));
+        self.run(FORECAST_TIME);
+
+        // A database needs a switchover too.
+        let mut items =
+            self.plan.items.iter().enumerate().filter(|(_, spec)| spec.kind != ItemKind::Database);
+        if let Some((_, spec)) = items.find(|(item, _)| !self.is_served(*item)) {
+            self.fleet
+                .fail("forecast", format!("all was ok, but {} has died with {}", spec.name, name_of(victim)));
+        }
     }
 
     /// Returns how long after the end of an outage a daemon may still report it.
@@ -192,6 +247,7 @@ impl Story {
             return false;
         }
 
+        let node_since = self.fleet.machines[server].node_since;
         let is_held = self.fleet.machines[server].held.contains(&self.plan.items[item].name);
         let arrival = self.history[item].arrivals.get(&server).filter(|_| is_held);
         let held_for = arrival.map_or(Duration::ZERO, |arrival| now.since(*arrival));
@@ -200,9 +256,13 @@ impl Story {
 
         match fault {
             Fault::PoweredOff | Fault::Stopped | Fault::Drained | Fault::NoCarrier => true,
-            Fault::WebServerDown | Fault::GatewayLost | Fault::DatabaseDown | Fault::NotPrimary => {
-                now.since(self.fleet.machines[server].node_since) >= detection_time
-            }
+            Fault::WebServerDown
+            | Fault::GatewayLost
+            | Fault::DatabaseDown
+            | Fault::NotPrimary
+            | Fault::WitnessSilent => now.since(node_since) >= detection_time,
+            // An earlier result still counts.
+            Fault::CheckCannotRun => node_since >= since && now.since(node_since) >= detection_time,
             // Only the holder runs the service.
             Fault::ServiceCrashed | Fault::ServiceCrashesAfterStart => {
                 let mut faults = self.truth.faults_since(server, now - detection_time);

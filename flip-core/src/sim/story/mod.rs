@@ -8,6 +8,7 @@
 mod causes;
 mod lan;
 mod levels;
+mod notify;
 mod plan;
 mod steps;
 mod truth;
@@ -18,6 +19,7 @@ use rand::RngExt;
 
 use self::causes::ItemHistory;
 use self::lan::LinkMonitor;
+use self::notify::NotifyRun;
 use self::plan::{ItemKind, Plan};
 use self::truth::{Fault, Truth};
 use super::fleet::files::{address_of, name_of};
@@ -26,6 +28,7 @@ use crate::base::event::Event;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::Config;
+use crate::interface::{Effect, NodeInput};
 use crate::io::HookAction;
 use crate::report::status::HealthLevel;
 
@@ -93,6 +96,7 @@ struct Story {
     truth: Truth,
     /// By server that may hold items.
     links: Vec<LinkMonitor>,
+    notify_runs: Vec<NotifyRun>,
     lan_loss_percent: u32,
     loss_ended_at: Option<Time>,
     /// By item of the plan.
@@ -114,6 +118,7 @@ impl Mode for Story {
                 let item = self.item_called(&hook.item);
                 self.judge_hook(at, item, &hook);
                 if hook.action == HookAction::Alive {
+                    self.judge_notify_wait(at, &hook);
                     self.hurry_probes(at);
                     self.end_crash(at, item);
                 } else if hook.action == HookAction::Down && hook.other_holders.is_empty() {
@@ -126,6 +131,12 @@ impl Mode for Story {
                 self.end_crash(at, item);
             }
             Observation::Event(Event::MemberDown { server, .. }) => self.judge_failure_time(at, server),
+            Observation::Event(event) => return self.run_notify_programs(at, &event),
+            Observation::Effect(Effect::PingWitness { nonce })
+                if self.has_reached_witness_since(at, self.fleet.now) =>
+            {
+                return self.fleet.feed(at, NodeInput::WitnessAnswered { nonce });
+            }
             _ => return,
         }
         self.note_outage();
@@ -149,6 +160,7 @@ impl Story {
             config: read_file(&file.to_string()).config,
             truth: Truth::default(),
             links: (0..plan.workers).map(|_| LinkMonitor::default()).collect(),
+            notify_runs: Vec::new(),
             lan_loss_percent: 0,
             loss_ended_at: None,
             history: plan.items.iter().map(|_| ItemHistory::default()).collect(),
@@ -168,7 +180,8 @@ impl Story {
     fn run(&mut self, duration: Duration) {
         let end = self.fleet.now + duration;
         while self.fleet.now < end && !self.fleet.has_failed() {
-            let next = self.next_probe().map_or(self.next_poll, |probe| probe.min(self.next_poll));
+            let next =
+                self.next_probe().into_iter().chain(self.next_notify_end()).fold(self.next_poll, Time::min);
             self.step(next.min(end));
             self.react();
 
@@ -185,6 +198,7 @@ impl Story {
         for at in 0..self.plan.workers {
             self.watch_link(at);
         }
+        self.end_notify_programs();
         self.take_observations();
     }
 
@@ -281,6 +295,12 @@ impl Story {
                 && machine.node_since <= since
                 && !self.truth.faults_since(*server, since).any(|fault| self.disconnects(fault))
         };
-        was_in_reach(&at) && (0..self.plan.servers).filter(was_in_reach).count() >= self.plan.quorum()
+        let needs_peer = self.plan.has_witness && !self.has_reached_witness_since(at, since);
+        let quorum = if needs_peer { 2 } else { self.plan.quorum() };
+        was_in_reach(&at) && (0..self.plan.servers).filter(was_in_reach).count() >= quorum
+    }
+
+    fn has_reached_witness_since(&self, at: usize, since: Time) -> bool {
+        !self.truth.faults_since(at, since).any(Fault::hides_witness)
     }
 }

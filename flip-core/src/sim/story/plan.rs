@@ -1,5 +1,7 @@
 //! The cluster of a seed: its servers, its networks and its config file.
 
+use std::time::Duration;
+
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -47,6 +49,12 @@ pub(super) struct Plan {
     pub(super) has_one_network: bool,
     pub(super) checks_web_server: bool,
     pub(super) checks_gateway: bool,
+    /// True if the web servers also have a check by a program, which passes whenever it can run.
+    pub(super) checks_by_program: bool,
+    /// True for a pair whose witness is the gateway.
+    pub(super) has_witness: bool,
+    /// How long the `notify` program of the addresses runs at most; none without one.
+    pub(super) notify_time: Option<Duration>,
     pub(super) items: Vec<PlannedItem>,
 }
 
@@ -77,6 +85,12 @@ impl Plan {
             has_one_network: rng.random_bool(0.6),
             checks_web_server: rng.random_bool(0.8),
             checks_gateway: rng.random_bool(0.4),
+            checks_by_program: rng.random_bool(0.3),
+            has_witness: servers == 2 && rng.random_bool(0.7),
+            // The longest one exceeds its timeout.
+            notify_time: [None, None, Some(50), Some(3_000), Some(20_000)]
+                .choose(rng)
+                .and_then(|millis| millis.map(Duration::from_millis)),
             items,
         }
     }
@@ -118,6 +132,9 @@ impl Plan {
         if self.is_pair() {
             file["quorum"] = 1.into();
         }
+        if self.has_witness {
+            file["witness"] = json!({"ping": std::net::Ipv4Addr::from(GATEWAY)});
+        }
         file
     }
 
@@ -132,6 +149,9 @@ impl Plan {
                     let gateway = std::net::Ipv4Addr::from(GATEWAY);
                     checks.push(json!({"type": "ping", "ip": gateway, "interval": 1000}));
                 }
+                if self.checks_by_program {
+                    checks.push(json!({"type": "exec", "command": "/check", "interval": 1000}));
+                }
             }
             ItemKind::Database => {
                 let url = "http://127.0.0.1:8008/leader";
@@ -143,9 +163,14 @@ impl Plan {
                 });
             }
         }
-        json!({
+
+        let mut system = json!({
             "alive": "ip_up", "down": "ip_down", "config": {"interface": "eth0"},
             "checks": checks, "data": [],
-        })
+        });
+        if self.notify_time.is_some() {
+            system["notify"] = "/notify".into();
+        }
+        system
     }
 }

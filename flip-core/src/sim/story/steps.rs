@@ -24,6 +24,10 @@ pub(super) enum Step {
     Repair(usize, Fault),
     /// `systemctl restart flip`.
     Restart(usize),
+    /// A server loses the program of a check, and restarts, so that it has no earlier result.
+    LoseProgram(usize),
+    /// A holder dies if the status says that the cluster would survive that.
+    TestForecast,
     /// The database gets this primary.
     Switchover(usize),
     /// All servers have a fault for so long.
@@ -55,6 +59,7 @@ impl Story {
             Step::Begin(server, Fault::NoCarrier),
             Step::Begin(server, Fault::LinkCut),
             Step::Restart(server),
+            Step::TestForecast,
             Step::Shared(Fault::NoCarrier, duration),
             Step::Shared(Fault::LinkCut, duration),
         ];
@@ -72,6 +77,19 @@ impl Story {
         } else {
             // Such loss would fail a `ping` check, which is a reason to move.
             steps.push(Step::Loss(duration + Duration::from_secs(10)));
+        }
+        if plan.checks_by_program {
+            steps.extend([
+                Step::Begin(worker, Fault::CheckCannotRun),
+                Step::LoseProgram(worker),
+                Step::LoseProgram(0),
+            ]);
+        }
+        if plan.has_witness {
+            steps.extend([
+                Step::Begin(server, Fault::WitnessSilent),
+                Step::Shared(Fault::WitnessSilent, 2 * duration),
+            ]);
         }
         if plan.has(ItemKind::Database) {
             steps.extend([Step::Begin(worker, Fault::DatabaseDown), Step::Switchover(worker)]);
@@ -92,6 +110,11 @@ impl Story {
                 self.begin(at, Fault::Stopped);
                 self.repair(at, Fault::Stopped);
             }
+            Step::LoseProgram(at) => {
+                self.begin(at, Fault::CheckCannotRun);
+                self.take(Step::Restart(at));
+            }
+            Step::TestForecast => self.test_forecast(),
             Step::Switchover(primary) => self.switch_over(primary),
             Step::Shared(fault, duration) => self.share(fault, duration),
             Step::Loss(duration) => self.lose_packets(duration),
@@ -228,6 +251,7 @@ impl Story {
                     CheckKind::Ping { .. } => {
                         (has(Fault::GatewayLost) || has(Fault::LinkCut)).then_some(CheckFailure::TimesOut)
                     }
+                    CheckKind::Exec { .. } => has(Fault::CheckCannotRun).then_some(CheckFailure::CannotRun),
                     CheckKind::Http(_) if has(Fault::DatabaseDown) => Some(CheckFailure::Refused),
                     CheckKind::Http(_) => has(Fault::NotPrimary).then_some(CheckFailure::OtherRole),
                     _ => has(Fault::WebServerDown).then_some(CheckFailure::Refused),

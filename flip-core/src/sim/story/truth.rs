@@ -25,6 +25,10 @@ pub(super) enum Fault {
     ServiceCrashed,
     ServiceCrashesAfterStart,
     ObserveFails,
+    /// The program of a check is missing.
+    CheckCannotRun,
+    /// The witness answers no pings, although the network works.
+    WitnessSilent,
 }
 
 impl Fault {
@@ -33,11 +37,16 @@ impl Fault {
         Duration::from_millis(match self {
             Self::Stopped | Self::Drained => 200,
             Self::PoweredOff | Self::NoCarrier => 2_000,
-            Self::WebServerDown | Self::GatewayLost | Self::DatabaseDown | Self::NotPrimary => 5_000,
+            Self::WebServerDown
+            | Self::GatewayLost
+            | Self::DatabaseDown
+            | Self::NotPrimary
+            | Self::CheckCannotRun => 5_000,
             Self::ServiceCrashed | Self::ServiceCrashesAfterStart => 6_000,
             Self::ObserveFails => 16_000,
             // A standby probes every 10 s, and a link that has lost probes needs 19 silent rounds.
             Self::LinkCut => 25_000,
+            Self::WitnessSilent => 27_000,
         })
     }
 
@@ -45,11 +54,15 @@ impl Fault {
         matches!(self, Self::NoCarrier | Self::LinkCut)
     }
 
+    pub(super) const fn hides_witness(self) -> bool {
+        self.is_of_link() || matches!(self, Self::GatewayLost | Self::WitnessSilent)
+    }
+
     /// Returns whether the fault keeps a server from serving an item that it holds.
     pub(super) const fn breaks(self, kind: ItemKind, plan: &Plan) -> bool {
         match self {
             Self::PoweredOff | Self::Stopped => true,
-            Self::Drained | Self::ObserveFails => false,
+            Self::Drained | Self::ObserveFails | Self::CheckCannotRun | Self::WitnessSilent => false,
             Self::WebServerDown | Self::GatewayLost => matches!(kind, ItemKind::Web),
             Self::DatabaseDown | Self::NotPrimary => matches!(kind, ItemKind::Database),
             Self::NoCarrier | Self::LinkCut => !matches!(kind, ItemKind::Service) || plan.has_one_network,
@@ -59,7 +72,7 @@ impl Fault {
 
     /// Returns whether `cause` is a true account of a move away from a server with this fault.
     pub(super) fn explains(self, cause: Reason, kind: ItemKind, plan: &Plan) -> bool {
-        if self != Self::Drained && !self.breaks(kind, plan) {
+        if !matches!(self, Self::Drained | Self::CheckCannotRun) && !self.breaks(kind, plan) {
             return false;
         }
 
@@ -80,7 +93,8 @@ impl Fault {
             Self::ServiceCrashed | Self::ServiceCrashesAfterStart => {
                 matches!(cause, Reason::Drift | Reason::HookFailed)
             }
-            Self::ObserveFails => false,
+            Self::CheckCannotRun => kind == ItemKind::Web && cause == Reason::HealthCheck,
+            Self::ObserveFails | Self::WitnessSilent => false,
         }
     }
 }

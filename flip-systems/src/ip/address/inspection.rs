@@ -15,7 +15,7 @@ use super::plan::LinkTable;
 use super::route_message::route_key;
 use super::{AddressOwner, InterfaceAddress};
 use crate::ip::{ItemAddress, address};
-use crate::linux::interfaces::{has_subnet, is_link_local};
+use crate::linux::interfaces::{KernelLink, has_subnet, is_link_local};
 use crate::linux::netlink::Netlink;
 
 /// The links and addresses of this host.
@@ -43,6 +43,17 @@ impl HostNetwork {
     /// Returns why an item cannot come up here.
     pub(crate) fn obstacle(&mut self, item: &IpItem) -> Option<String> {
         item.parts.iter().find_map(|part| self.check_address(item, part).err())
+    }
+
+    /// Returns the link of the host on which an address would be.
+    pub(crate) fn link_for(&self, part: &IpItemAddress) -> Option<&KernelLink> {
+        required_link(&ItemAddress::new(part).wanted(), &self.links, &self.addresses).ok()
+    }
+
+    /// Returns an address of the host itself on a link, of the same family as `like`.
+    pub(crate) fn own_address(&self, ifindex: u32, like: IpAddr) -> Option<IpAddr> {
+        let own = self.addresses.iter().filter(|it| it.ifindex == ifindex && it.owner == AddressOwner::Host);
+        own.map(|it| it.net.addr()).find(|own| own.is_ipv4() == like.is_ipv4() && !is_link_local(*own))
     }
 
     fn check_address(&mut self, item: &IpItem, part: &IpItemAddress) -> Result<(), String> {

@@ -69,7 +69,7 @@ impl Items {
         };
         for (server, at) in base.items_lacking_quorum() {
             let passes = self.fitness.check_results_on(base, server, at);
-            let item = ItemFitness { fitness: Fitness::Unhealthy, fault: None, passes };
+            let item = ItemFitness { fitness: Fitness::Unhealthy, passes, ..ItemFitness::default() };
             add_report(server, FitnessReport { items: [(at, item)].into(), ..FitnessReport::default() });
         }
 

@@ -197,6 +197,7 @@ impl Items {
         let has_link = self.fitness.has_any_link(base);
         base.members.set_link_up(&mut base.cx, has_link);
 
+        self.fitness.rank_checks_without_result(base, &mut self.table);
         base.schedule_placement_for_partial_cuts();
         let live = base.members.live_servers(&base.cx);
         for system in 0..base.cx.config.systems.len() {

@@ -14,8 +14,7 @@
 //! ```
 //!
 //! To other servers, `Unusable` looks like health checks that fail here, and `Recovering` like
-//! checks that have no result yet: the item is not taken here, but stays if it is here. An item is
-//! also `Recovering` while its `notify` program runs (`notify.rs`).
+//! checks that have no result yet: the item is not taken here, but stays if it is here.
 //!
 //! If no server is `Usable`, one that is `Recovering` gets the item at once, because waiting would
 //! not help. Without such a server, the holder keeps the item, so that the restart of a switch
@@ -42,7 +41,6 @@ use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::assignment::Assignment;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::fitness::FitnessTracker;
-use crate::node::items::fitness::notify::NotifyRun;
 use crate::node::items::fitness::system_faults::SystemFaults;
 use crate::node::items::table::ItemTable;
 use crate::report::status::UnusableStatus;
@@ -59,8 +57,6 @@ pub(crate) struct LinkFaults {
     pub(super) systems: SystemFaults,
     /// The items that still work with their old definition, and would not with their new one.
     pub(super) broken_redefinitions: BTreeMap<ItemRef, ItemLinkFault>,
-    /// The items whose `notify` program is running.
-    pub(super) notify_runs: BTreeMap<ItemRef, NotifyRun>,
 }
 
 /// The reason why an item may not be here, or not yet.
@@ -169,7 +165,6 @@ impl FitnessTracker {
         }
 
         self.links.end_system_hold_downs(base, table);
-        self.links.expire_notify_waits(table, base.cx.now);
         base.cx.timers.set_or_cancel(NodeTimer::LinkRecovery, self.links.next_deadline(hold_down));
     }
 
@@ -248,15 +243,7 @@ impl FitnessTracker {
         at: ItemRef,
         now: Time,
     ) -> Option<UnusableStatus> {
-        let Some(fault) = self.links.worst_fault(at) else {
-            let run = self.links.notify_runs.get(&at)?;
-            return Some(UnusableStatus {
-                why: "the `notify` program is still running".to_owned(),
-                since_ms: millis(now.since(run.since)),
-                returns_in_ms: Some(millis(run.deadline.since(now))),
-            });
-        };
-
+        let fault = self.links.worst_fault(at)?;
         let until = fault.since + base.cx.config.timing.mature;
         Some(UnusableStatus {
             why: fault.problem.clone(),
@@ -291,11 +278,6 @@ impl FitnessTracker {
         self.links.is_unusable(at)
     }
 
-    /// Returns the items whose `notify` program is running.
-    pub(crate) fn notified_items(&self) -> impl Iterator<Item = ItemRef> {
-        self.links.notify_runs.keys().copied()
-    }
-
     /// Returns when an item's link came back; none unless its hold-down is running.
     pub(crate) fn link_recovered_at(&self, at: ItemRef) -> Option<Time> {
         self.links.faults.get(&at).filter(|fault| fault.recovering).map(|fault| fault.since)
@@ -306,9 +288,8 @@ impl LinkFaults {
     /// Remaps positions after a config change. The fault of a redefined item is forgotten: the
     /// driver checks it again, and reports only faults. Returns whether any was forgotten.
     pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Model, new: &Model) -> bool {
-        let Self { faults, systems, broken_redefinitions, notify_runs } = self;
+        let Self { faults, systems, broken_redefinitions } = self;
         systems.reindex(to);
-        to.by_item(notify_runs);
         to.by_item(broken_redefinitions);
 
         let count = faults.len();
@@ -340,15 +321,9 @@ impl LinkFaults {
         faults.min_by_key(|fault| fault.recovering)
     }
 
-    /// Returns whether an item's `notify` program is still running.
-    fn is_notify_running(&self, at: ItemRef) -> bool {
-        self.notify_runs.contains_key(&at)
-    }
-
-    /// Returns the items that have a fault, or wait for their `notify` program.
+    /// Returns the items that have a fault.
     pub(super) fn affected_items(&self, config: &Model) -> impl Iterator<Item = ItemRef> {
-        let single =
-            self.faults.keys().chain(self.broken_redefinitions.keys()).chain(self.notify_runs.keys());
+        let single = self.faults.keys().chain(self.broken_redefinitions.keys());
         let of_systems = self.systems.affected().flat_map(|system| {
             (0..config.systems[system].items.len()).map(move |item| ItemRef { system, item })
         });
@@ -363,18 +338,15 @@ impl LinkFaults {
         items
     }
 
-    /// Returns when the next item will have had no problem for `hold_down`, or its `notify` program
-    /// times out.
+    /// Returns when the next item will have had no problem for `hold_down`.
     fn next_deadline(&self, hold_down: Duration) -> Option<Time> {
         let links = self.faults.values().filter_map(|fault| fault.hold_down_end(hold_down));
-        let programs = self.notify_runs.values().map(|run| run.deadline);
-        links.chain(programs).chain(self.systems.next_deadline(hold_down)).min()
+        links.chain(self.systems.next_deadline(hold_down)).min()
     }
 
     /// Returns how fit this node is for an item, by its link state.
     pub(super) fn fitness(&self, at: ItemRef) -> Fitness {
         match self.worst_fault(at) {
-            None if self.is_notify_running(at) => Fitness::Unproven,
             None => Fitness::Fit,
             Some(ItemLinkFault { recovering: true, .. }) => Fitness::Unproven,
             Some(ItemLinkFault { recovering: false, .. }) => Fitness::Unhealthy,
@@ -383,12 +355,8 @@ impl LinkFaults {
 
     /// Returns the kind of an item's fault here, by its link state.
     pub(super) fn fault(&self, at: ItemRef) -> Option<FaultKind> {
-        match self.worst_fault(at) {
-            Some(fault) if !fault.recovering => Some(FaultKind::Unusable),
-            _ if self.is_notify_running(at) => Some(FaultKind::Notify),
-            Some(_) => Some(FaultKind::Returning),
-            None => None,
-        }
+        let fault = self.worst_fault(at)?;
+        Some(if fault.recovering { FaultKind::Returning } else { FaultKind::Unusable })
     }
 
     /// Returns whether clients cannot reach an item here.

@@ -10,8 +10,10 @@
 //! of a move, the status and `flip why` all ask [`FitnessTracker::fault_on`]. The text that says
 //! what exactly has failed may quote a setting. It is published separately (`PROBLEMS_FACT`), and
 //! read-only clients do not get it.
+//!
+//! A running `notify` program is no fault, but travels in the same report.
 
-pub(super) mod checks;
+pub(crate) mod checks;
 mod give_up;
 pub(super) mod link_state;
 pub(super) mod monitor;
@@ -38,6 +40,7 @@ use crate::node::items::base::LowerLayers;
 use crate::node::items::fitness::checks::HealthChecks;
 use crate::node::items::fitness::checks::passes::PassHistory;
 use crate::node::items::fitness::link_state::LinkFaults;
+use crate::node::items::fitness::notify::NotifyRuns;
 use crate::node::items::fitness::preflight::PreflightFailures;
 use crate::node::items::fitness::probation::Probation;
 use crate::node::items::fitness::rollout::Rollout;
@@ -53,6 +56,7 @@ pub(crate) struct FitnessTracker {
     passes: PassHistory,
     links: LinkFaults,
     preflights: PreflightFailures,
+    notify: NotifyRuns,
     /// In a member of the library, its way to readiness, and its part in a rolling update.
     probation: Probation,
     rollout: Rollout,
@@ -72,7 +76,7 @@ impl FitnessTracker {
         (old, new): (&Model, &Model),
         now: Time,
     ) -> (Vec<Option<usize>>, Vec<usize>) {
-        let Self { checks, passes, links, preflights, probation: _, rollout: _ } = self;
+        let Self { checks, passes, links, preflights, notify, probation: _, rollout: _ } = self;
 
         let has_dropped_fault = links.reindex(to, old, new);
         let has_dropped_preflight = preflights.reindex(to, old, new);
@@ -82,6 +86,7 @@ impl FitnessTracker {
             table.mark_fitness_changed();
         }
 
+        notify.reindex(to);
         passes.reindex(to, old, new);
         checks.reindex(to, new, now)
     }
@@ -113,8 +118,7 @@ impl FitnessTracker {
         if self.has_checks() {
             self.end_hold_down_if_harmful(base, table, assignment, at);
             self.end_link_hold_down_if_harmful(base, table, assignment, at);
-            self.waive_inconclusive_checks(base, table, assignment, at);
-            self.end_waiver_if_served_elsewhere(base, table, assignment, at);
+            self.checks.update_rank(base, table, at);
             self.update_preflight_waiver(base, table, assignment, at);
         }
     }
@@ -146,9 +150,10 @@ impl FitnessTracker {
     pub(super) fn own_report(&self, base: &LowerLayers, table: &ItemTable) -> FitnessReport {
         let config = &base.cx.config;
         let held = table.not_in_standby.iter().copied();
-        let candidates = (self.checks.unfit_items(&base.cx))
+        let candidates = (self.checks.affected_items(&base.cx))
             .chain(self.links.affected_items(config))
             .chain(self.preflights.items().copied())
+            .chain(self.notify.items())
             .chain(held.filter(|at| table.monitor_fault(base, *at).is_some()));
 
         let mut items = BTreeMap::new();
@@ -159,7 +164,8 @@ impl FitnessTracker {
                 Fitness::Unhealthy => self.check_results_on(base, config.me, at),
                 _ => Vec::new(),
             };
-            items.insert(at, ItemFitness { fitness, fault: self.own_fault(base, table, at), passes });
+            let (fault, runs_notify) = (self.own_fault(base, table, at), self.notify.is_running(at));
+            items.insert(at, ItemFitness { fitness, fault, passes, runs_notify });
         }
         FitnessReport { stage: self.stage_of(base, config.me), items }
     }

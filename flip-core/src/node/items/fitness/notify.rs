@@ -1,46 +1,41 @@
-//! Keeps a released item from returning to this server while its `notify` program runs.
+//! Delays a failback while the item's `notify` program runs on the server to which it returns.
 //!
-//! `notify` is a program of the operator. The driver runs it when an item changes its state. After
-//! a release, the program may still be reconfiguring the service. Until it exits or times out, this
-//! server publishes that it is not ready for the item (`Fitness::Unproven`).
-//!
-//! A network link that has just come back keeps an item away in the same manner. So these waits are
-//! stored with the link faults (`link_state.rs`), and share their timer `LinkRecovery`.
+//! `notify` is a program of the operator, which the driver runs when an item changes its state.
+//! After a release, it may still be turning the service into a replica. That says nothing against
+//! the server, so placement does not know of it, and no other kind of move waits.
 
-use crate::base::event::ItemState;
+use std::collections::BTreeMap;
+
+use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
+use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::NodeTimer;
+use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::fitness::FitnessTracker;
-use crate::node::items::fitness::link_state::LinkFaults;
 use crate::node::items::table::ItemTable;
 
-/// A run of an item's `notify` program.
-#[derive(Debug)]
-pub(super) struct NotifyRun {
-    /// When the wait began. `link_state.rs` shows this in the item's status.
-    pub(super) since: Time,
-    pub(super) deadline: Time,
+/// The items whose `notify` program is running here, each with the time at which it times out.
+#[derive(Debug, Default)]
+pub(super) struct NotifyRuns(BTreeMap<ItemRef, Time>);
+
+impl NotifyRuns {
+    pub(super) fn reindex(&mut self, to: &IndexMap) {
+        to.by_item(&mut self.0);
+    }
+
+    pub(super) fn items(&self) -> impl Iterator<Item = ItemRef> {
+        self.0.keys().copied()
+    }
+
+    pub(super) fn is_running(&self, at: ItemRef) -> bool {
+        self.0.contains_key(&at)
+    }
 }
 
 impl FitnessTracker {
-    /// Handles the driver's report that an item's `notify` program has started or exited.
-    pub(crate) fn on_notify_running(
-        &mut self,
-        base: &mut LowerLayers,
-        table: &mut ItemTable,
-        at: ItemRef,
-        is_running: bool,
-    ) {
-        if is_running {
-            self.begin_notify_wait(base, table, at);
-        } else {
-            self.end_notify_wait(table, at);
-        }
-    }
-
-    /// Keeps an item in standby from returning, for at most the timeout of a hook.
+    /// Notes that the program of an item in standby runs, for at most the timeout of a hook.
     pub(crate) fn begin_notify_wait(&mut self, base: &mut LowerLayers, table: &mut ItemTable, at: ItemRef) {
         let system = &base.cx.config.systems[at.system];
         // In a trial, another failover tool manages the items, and flip only observes them.
@@ -50,27 +45,124 @@ impl FitnessTracker {
         }
 
         let deadline = base.cx.now + system.hook_timeout(&base.cx.config.timing);
-        base.cx.timers.set_earlier(NodeTimer::LinkRecovery, deadline);
-        let earlier = self.links.notify_runs.insert(at, NotifyRun { since: base.cx.now, deadline });
-        if earlier.is_none() {
-            table.mark_fitness_changed();
-        }
+        base.cx.timers.set_earlier(NodeTimer::NotifyTimeout, deadline);
+        table.facts_dirty |= self.notify.0.insert(at, deadline).is_none();
     }
 
     pub(crate) fn end_notify_wait(&mut self, table: &mut ItemTable, at: ItemRef) {
-        if self.links.notify_runs.remove(&at).is_some() {
-            table.mark_fitness_changed();
+        if self.notify.0.remove(&at).is_some() {
+            table.facts_dirty = true;
+            table.schedule(at);
         }
+    }
+
+    /// Stops waiting for the programs that have timed out.
+    pub(crate) fn expire_notify_waits(&mut self, base: &mut LowerLayers, table: &mut ItemTable) {
+        let expired = self.notify.0.iter().filter(|(_, deadline)| **deadline <= base.cx.now);
+        for at in Vec::from_iter(expired.map(|(at, _)| *at)) {
+            self.end_notify_wait(table, at);
+        }
+        base.cx.timers.set_or_cancel(NodeTimer::NotifyTimeout, self.notify.0.values().min().copied());
     }
 }
 
-impl LinkFaults {
-    /// Stops waiting for the programs that have timed out.
-    pub(super) fn expire_notify_waits(&mut self, table: &mut ItemTable, now: Time) {
-        let count_before = self.notify_runs.len();
-        self.notify_runs.retain(|_, run| run.deadline > now);
-        if self.notify_runs.len() < count_before {
-            table.mark_fitness_changed();
+impl Items {
+    /// Returns whether the move of an item from `holder` to `successor` waits for the program.
+    pub(crate) fn awaits_notify(
+        &self,
+        base: &LowerLayers,
+        at: ItemRef,
+        holder: usize,
+        successor: usize,
+    ) -> bool {
+        let is_running = if successor == base.cx.config.me {
+            self.fitness.notify.is_running(at)
+        } else {
+            base.gossip.fitness_report(&base.members, successor).is_some_and(|report| report.runs_notify(at))
+        };
+        is_running
+            && base.members.has_quorum
+            && self.reason_to_leave(base, at, base.cx.hash_of(holder)) == Reason::Failback
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use crate::base::event::ItemState;
+    use crate::config::{Config, Executable, IsolationPolicy, StartStopCommands, WhenAllFail};
+    use crate::interface::NodeInput;
+    use crate::report::why::WaitReason;
+    use crate::testing::cluster::{CheckAnswer, ITEM, MS, SECOND, TestCluster};
+
+    fn started(change: fn(&mut Config)) -> TestCluster {
+        let mut cluster = TestCluster::fixed_config("abc", |config| {
+            let program = Executable { path: "/notify".to_owned(), args: Vec::new() };
+            config.systems[0].items[0].notify = Some(Arc::new(program));
+            config.timing.mature = SECOND;
+            config.timing.hook_timeout = 20 * SECOND;
+            change(config);
+        });
+        cluster.run(8 * SECOND);
+        assert_eq!(cluster.holders(), [0]);
+        cluster
+    }
+
+    fn set_running(cluster: &mut TestCluster, at: usize, runs: bool) {
+        let item = cluster[at].parts.base.cx.item_id(ITEM);
+        cluster.feed(at, NodeInput::Preparing { item, runs });
+    }
+
+    fn set_link(cluster: &mut TestCluster, at: usize, trouble: Option<&str>) {
+        cluster.feed(at, NodeInput::Usable { item: ITEM, trouble: trouble.map(str::to_owned) });
+    }
+
+    /// A database that becomes a replica of the new holder must not get the clients back before.
+    #[test]
+    fn only_a_failback_waits_for_the_program_and_only_until_its_timeout() {
+        let kinds: [fn(&mut Config); 3] = [
+            |_| {},
+            |config| config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop,
+            |config| {
+                let first = StartStopCommands { start: "mount".into(), stop: None };
+                config.systems[0].items[0].first = [first].into();
+            },
+        ];
+        for (kind, exits) in kinds.into_iter().flat_map(|kind| [(kind, true), (kind, false)]) {
+            let mut cluster = started(kind);
+            (1..3).for_each(|at| set_running(&mut cluster, at, true));
+            set_link(&mut cluster, 0, Some("eth0 has no carrier"));
+            cluster.run(SECOND);
+            assert_eq!(cluster.holders(), [1]);
+
+            set_link(&mut cluster, 0, None);
+            cluster.run(10 * SECOND);
+            assert_eq!(cluster.holders(), [1]);
+            let why = cluster[2].explain("0", cluster.now).unwrap();
+            assert!(why.waits.contains(&WaitReason::Notify { server: "a".into() }), "{why:?}");
+
+            if exits {
+                set_running(&mut cluster, 0, false);
+            }
+            cluster.run(if exits { MS(500) } else { 11 * SECOND });
+            assert_eq!(cluster.holders(), [0]);
         }
+    }
+
+    #[test]
+    fn a_running_program_is_no_failed_check() {
+        let mut cluster = started(|config| {
+            let item = &mut config.systems[0].items[0];
+            item.checks.push(item.checks[0].clone());
+            item.policy.when_all_fail = WhenAllFail::Keep;
+        });
+        cluster.effects.check_answers.fill(CheckAnswer::FirstFails);
+        cluster.run(6 * SECOND);
+        assert_eq!(cluster.states(), [ItemState::Active, ItemState::Failing, ItemState::Failing]);
+
+        cluster.effects.check_answers[0] = CheckAnswer::Sick;
+        cluster.run(6 * SECOND);
+        assert_eq!(cluster.holders(), [1]);
     }
 }

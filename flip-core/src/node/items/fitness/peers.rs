@@ -1,5 +1,6 @@
 //! The fitness of the other servers, by their own reports.
 
+use crate::base::event::ItemState;
 use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::ItemRef;
 use crate::base::member_stage::MemberStage;
@@ -41,6 +42,29 @@ pub(super) fn has_fit_peer(base: &LowerLayers, at: ItemRef) -> bool {
             && base.gossip.current_facts(&base.members, server).is_some()
             && fitness(base, server, at) == Fitness::Fit
     })
+}
+
+/// Returns whether another server passes all checks of an item, and could take it now. A stale
+/// result is not enough to take the item away from this server (`is_held_here`).
+pub(super) fn has_proven_candidate(base: &LowerLayers, at: ItemRef, is_held_here: bool) -> bool {
+    let LowerLayers { cx, members, gossip, .. } = base;
+    let is_proven = |server: usize| {
+        // A large report may name only some of the items that have such a fault.
+        let has =
+            |kind| gossip.fitness_report(members, server).is_some_and(|it| it.has_fault_in(at.system, kind));
+        let lacks_result = has(FaultKind::NoResult) || (is_held_here && has(FaultKind::StaleResult));
+        gossip.current_facts(members, server).is_some()
+            && fitness(base, server, at) == Fitness::Fit
+            && !lacks_result
+    };
+    let is_available = |server: usize| {
+        members.view.is_up(server)
+            && !gossip.must_release_all(cx, members, server)
+            && base.published_state(server, at) != Some(ItemState::Failing)
+    };
+
+    let mut others = cx.config.allowed_servers(at).filter(|server| *server != cx.config.me);
+    members.has_quorum && others.any(|server| is_available(server) && is_proven(server))
 }
 
 /// Returns whether placement assigns an item to a fit server instead of this one. That applies

@@ -59,6 +59,8 @@ pub(crate) enum AcquireBlocker {
     FirstHome { deadline: Time },
     /// The item's system is to replace another one, which is still in use (`versions.rs`).
     OtherVersion,
+    /// The item fails back, and its `notify` program is still running here.
+    Notify,
     /// The lease is missing, or too short.
     Lease,
 }
@@ -82,6 +84,11 @@ impl Items {
         let is_retry = self.table.local_state(at) == ItemState::Acquiring;
         if !is_retry && self.assignment.waits_for_other_version(at.system) {
             return Some(AcquireBlocker::OtherVersion);
+        }
+
+        let holder = base.gossip.other_holder(&base.cx, &base.members, at);
+        if holder.is_some_and(|holder| self.awaits_notify(base, at, holder, base.cx.config.me)) {
+            return Some(AcquireBlocker::Notify);
         }
 
         let needs_lease = base.needs_lease(at);
@@ -230,7 +237,7 @@ impl Items {
     /// Sends the request that can end the wait, and schedules the next step of the item.
     pub(crate) fn wait_to_acquire(&mut self, base: &mut LowerLayers, at: ItemRef, blocker: AcquireBlocker) {
         match blocker {
-            AcquireBlocker::ServiceStillRunning(_) => base.retry_step_later(at),
+            AcquireBlocker::ServiceStillRunning(_) | AcquireBlocker::Notify => base.retry_step_later(at),
             AcquireBlocker::MissingFacts(_) => {
                 reached!("takeover: blocked by a missing item list from a live server");
                 base.retry_step_later(at);

@@ -34,6 +34,8 @@ pub(crate) enum ReleaseBlocker {
     SuccessorNotActive,
     /// The successor has not asked for the item yet.
     NoHandoverRequest,
+    /// The item fails back, and its `notify` program is still running on the successor.
+    Notify,
     /// This successor has not answered since the last stall.
     SuccessorPong(usize),
     /// All successors run another config.
@@ -63,8 +65,11 @@ impl Items {
         now: Time,
     ) -> Option<ReleaseBlocker> {
         let spec = &base.cx.config.systems[at.system];
+        let mut successors = self.assignment.assigned_holders(base, at).iter();
         if spec.kind == SystemKind::Replicate || self.yields_to_anti_affinity(base, at) {
             None
+        } else if successors.any(|successor| self.awaits_notify(base, at, base.cx.config.me, *successor)) {
+            Some(ReleaseBlocker::Notify)
         } else if base.needs_lease(at) {
             self.leased_release_blocker(base, at, now)
         } else if !spec.items[at.item].first.is_empty() {
@@ -196,7 +201,7 @@ impl Items {
         match blocker {
             ReleaseBlocker::NoQuorumOrSuccessor | ReleaseBlocker::NoHandoverRequest => {}
             // A silent successor may answer again in a moment, which causes no step of the item.
-            ReleaseBlocker::SuccessorNotActive => base.retry_step_later(at),
+            ReleaseBlocker::SuccessorNotActive | ReleaseBlocker::Notify => base.retry_step_later(at),
             ReleaseBlocker::SuccessorPong(successor) => {
                 base.members.ping_successor(&mut base.cx, at, successor)
             }

@@ -73,7 +73,7 @@ impl Items {
             if is_kept && self.table.item(at).drift.stray {
                 return self.start_transition(base, at, HookAction::Down, Reason::Drift);
             }
-            if base.needs_lease(at) {
+            if base.needs_lease(at) && blocker != AcquireBlocker::Notify {
                 // Only one server at a time can have the item's lease, so the present holder is
                 // asked to release the item first.
                 self.handover_requests.request_handover(base, &mut self.table, at);

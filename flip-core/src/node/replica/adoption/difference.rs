@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::config::index_map::IndexMap;
-use crate::config::{ItemList, Model};
+use crate::config::{ItemList, ItemProperty, Model};
 use crate::node::items::host::host_items::abbreviated_list;
 
 /// Largest number of names of one kind in a description.
@@ -36,12 +35,13 @@ pub(super) fn describe_difference(old: &Model, new: &Model) -> String {
     if parts.is_empty() { "it has the same servers and items".to_owned() } else { parts.join("; ") }
 }
 
-/// Names the items that come up anew.
+/// Names the addresses that come up anew. A library's shards are left out, because each change of
+/// their homes would cost a pass over them.
 fn describe_redefinitions(old: &Model, new: &Model) -> Vec<String> {
-    let to = IndexMap::between(old, new);
-    let redefined = to.modified_items().filter_map(|(before, after)| {
-        let (system, item) = (&new.systems[after.system], new.item_at(after));
-        let is_same = system.are_specs_same_for_hooks(old.item_at(before), item);
+    let redefined = new.items_with(ItemProperty::Addressed).filter_map(|at| {
+        let (system, item) = (&new.systems[at.system], new.item_at(at));
+        let former = &old.systems.iter().find(|former| former.name == system.name)?.items;
+        let is_same = system.are_specs_same_for_hooks(&former[former.position_of(item.id)?], item);
         (!is_same).then(|| format!("item {}/{} changed", system.name, item.name))
     });
     redefined.take(MAX_LISTED_NAMES).collect()

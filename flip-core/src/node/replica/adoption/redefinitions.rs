@@ -22,7 +22,7 @@ use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
 use crate::config::{IsolationPolicy, Model};
-use crate::interface::HostProblem;
+use crate::interface::{HostInspection, HostProblem};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
@@ -91,8 +91,11 @@ impl ReplicaManager {
         if !kept.is_empty() {
             redefinitions.is_inspecting = true;
             let config = Arc::clone(&self.adoption.wanted);
-            let inspection = Inspection::Redefinitions(Arc::clone(&config));
-            self.replica.inquiries.inspect_host(&mut base.cx, config, kept, inspection);
+            let purpose = Inspection::Redefinitions(Arc::clone(&config));
+            // No address is probed: another server may have taken the new definition already.
+            let inspection =
+                HostInspection { config, items: kept, checks: Vec::new(), addresses: Vec::new() };
+            self.replica.inquiries.inspect_host(&mut base.cx, inspection, purpose);
         }
     }
 

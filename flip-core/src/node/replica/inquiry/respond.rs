@@ -7,15 +7,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::Inspection;
+use super::trial::Trial;
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::catalog::{CatalogTransaction, ComposedModel, FileLayer};
 use crate::config::scripts::ScriptRules;
 use crate::config::{CheckKind, Model};
-use crate::interface::HostProblem;
+use crate::interface::{HostFindings, HostInspection, HostProblem};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::table::outdated::Adoption;
+use crate::node::replica::precheck::DRAINED_REASON;
 use crate::node::replica::{Replica, ReplicaManager, validation};
 use crate::wire::inquiry::{Answer, Problem, ProposedChange, Question, StoredChange, Topic};
 
@@ -30,6 +32,7 @@ pub(in crate::node::replica) struct PendingAnswer {
     config: Arc<Model>,
     /// The items that the driver looks at.
     inspected: Vec<ItemRef>,
+    trial: Trial,
     /// What is known of the others.
     answer: Answer,
 }
@@ -122,14 +125,22 @@ impl ReplicaManager {
         }
 
         let asker = base.cx.hash_of(asker);
-        let pending = PendingAnswer { asker, id, config: Arc::clone(&config), inspected, answer };
+        let trial = Trial::default();
+        let mut pending = PendingAnswer { asker, id, config: Arc::clone(&config), inspected, trial, answer };
         let inquiries = &mut self.replica.inquiries;
+        inquiries.answered.insert(asker, (id, None));
         if pending.inspected.is_empty() || !inquiries.inspects_host {
-            return self.finish_answer(base, pending, Vec::new());
+            return self.finish_answer(base, pending, HostFindings::default());
         }
 
-        inquiries.answered.insert(asker, (id, None));
-        inquiries.inspect_host(&mut base.cx, config, pending.inspected.clone(), Inspection::Answer(pending));
+        pending.trial = Trial::plan(base, items, &config, &pending.inspected);
+        let inspection = HostInspection {
+            config,
+            items: pending.inspected.clone(),
+            checks: pending.trial.checks(),
+            addresses: std::mem::take(&mut pending.trial.addresses),
+        };
+        inquiries.inspect_host(&mut base.cx, inspection, Inspection::Answer(Box::new(pending)));
     }
 
     /// Completes an answer with the driver's findings, and sends it.
@@ -137,11 +148,18 @@ impl ReplicaManager {
         &mut self,
         base: &mut LowerLayers,
         pending: PendingAnswer,
-        problems: Vec<HostProblem>,
+        findings: HostFindings,
     ) {
-        let PendingAnswer { asker, id, config, inspected, mut answer } = pending;
-        let mut possible = BTreeSet::from_iter(inspected);
-        for HostProblem { item, reason, is_fatal } in problems {
+        let PendingAnswer { asker, id, config, inspected, trial, mut answer } = pending;
+        let (of_checks, unconfirmed) = trial.evaluate(&config, &findings.failed_checks);
+
+        let mut possible = &BTreeSet::from_iter(inspected) - &unconfirmed;
+        // A missing program also fails its check.
+        let ruled_out: BTreeSet<_> =
+            findings.problems.iter().filter(|it| it.is_fatal).map(|it| it.item).collect();
+        let of_checks = of_checks.into_iter().filter(|problem| !ruled_out.contains(&problem.item));
+
+        for HostProblem { item, reason, is_fatal } in findings.problems.into_iter().chain(of_checks) {
             answer.add_problem(config.item_at(item).id, &reason, is_fatal);
             if is_fatal {
                 possible.remove(&item);
@@ -149,7 +167,9 @@ impl ReplicaManager {
         }
         answer.confirmed.extend(possible.into_iter().map(|at| config.item_at(at).id.0));
 
-        if let Some(asker) = base.cx.server_with(asker) {
+        // A slow check may end after the asker has gone on to its next question.
+        let is_newest = self.replica.inquiries.answered.get(&asker).is_some_and(|(last, _)| *last == id);
+        if let Some(asker) = base.cx.server_with(asker).filter(|_| is_newest) {
             self.remember_and_deliver(base, asker, id, answer);
         }
     }
@@ -176,7 +196,7 @@ impl ReplicaManager {
             return Some("it is stopping or inactive".into());
         }
         if gossip.is_drained(cx, cx.config.me) && !config.rules.drained_as_last_resort {
-            return Some("it is drained: undrain it".into());
+            return Some(DRAINED_REASON.into());
         }
 
         let of_checks = config.item_checks(at).filter_map(|check| match &check.kind {
@@ -264,7 +284,7 @@ impl Replica {
 }
 
 impl Answer {
-    fn add_problem(&mut self, item: ItemId, reason: &str, is_fatal: bool) {
+    pub(in crate::node::replica) fn add_problem(&mut self, item: ItemId, reason: &str, is_fatal: bool) {
         let mut reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
         let is_known = self.problems.iter().any(|problem| problem.reason == reason);
         if !is_known && self.problems.len() >= MAX_REASONS {

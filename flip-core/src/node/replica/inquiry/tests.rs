@@ -4,9 +4,10 @@
 use serde_json::{Value, json};
 
 use crate::base::event::Event;
+use crate::base::id::CheckRef;
 use crate::interface::{ChangeMode, ChangeOptions, NodeInput};
 use crate::io::{Command, HookAction};
-use crate::testing::cluster::{MS, SECOND, TestCluster, host_ip};
+use crate::testing::cluster::{CheckFailure, MS, SECOND, TestCluster, host_ip};
 
 const ADDRESS: &str = "10.0.0.50";
 const VOTER: usize = 2;
@@ -70,6 +71,62 @@ fn a_change_that_no_server_could_carry_out_is_refused_with_each_reason() {
         cluster.run(SECOND);
         assert_eq!(cluster.effects.hooks, []);
     }
+}
+
+#[test]
+fn a_new_check_is_refused_only_if_it_passes_on_no_server_that_runs_it() {
+    let cases = [
+        ("all", &[0, 1][..], "nothing was changed: no server could hold 10.0.0.50 (a: the new check tcp"),
+        ("all", &[0], "system ip changed; warning: a cannot hold 10.0.0.50: the new check tcp"),
+        ("one", &[0, 1], "nothing was changed"),
+        ("one", &[1], "system ip changed (saved"),
+        ("holder", &[0], "nothing was changed"),
+        ("holder", &[1], "system ip changed (saved"),
+    ];
+    for (passes_on, failing, expected) in cases {
+        let mut cluster = started("keep", &[]);
+        for at in failing {
+            let check = CheckRef { system: 0, item: None, check: 0 };
+            cluster.machines[*at].services.failing_checks.insert(check, CheckFailure::Refused);
+        }
+
+        let checks = json!([{"type": "tcp", "port": 81, "passes_on": passes_on}]);
+        let command = edit(json!({"change_system": {"name": "ip", "change": {"checks": checks}}}));
+        let (Ok(answer) | Err(answer)) = cluster.change(VOTER, command, verified());
+        assert!(answer.starts_with(expected), "{passes_on}, {failing:?}: {answer}");
+    }
+}
+
+#[test]
+fn an_address_in_use_is_refused_for_a_working_group_and_a_warning_for_a_new_item() {
+    let mut cluster = started("keep", &[]);
+    for machine in &mut cluster.machines {
+        machine.services.foreign_addresses = [[10, 0, 0, 50].into(), [10, 0, 0, 60].into()].into();
+    }
+    let with_items = |data: &str| Command::File {
+        text: file("c", "eth0", "keep").replace(r#"["10.0.0.50"]"#, data),
+        scripts: Vec::new(),
+    };
+
+    let group = with_items(r#"[{"name": "shop", "ip": ["10.0.0.50", "10.0.0.60"]}]"#);
+    let why = cluster.change(VOTER, group, verified()).unwrap_err();
+    assert!(why.contains("no server could hold shop (a: 10.0.0.60 is in use; b: "), "{why}");
+
+    let done = cluster.change(VOTER, with_items(r#"["10.0.0.50", "10.0.0.60"]"#), verified()).unwrap();
+    assert!(done.contains("warning: a cannot hold 10.0.0.60: 10.0.0.60 is in use"), "{done}");
+}
+
+#[test]
+fn a_drained_server_vouches_only_for_what_it_holds() {
+    let mut cluster = started("keep", &[0]);
+    cluster.command(0, Command::Drain { server: "b".into() }).unwrap();
+    cluster.run(SECOND);
+    let why = cluster.change(VOTER, set_interface("ens3"), verified()).unwrap_err();
+    assert!(why.contains("(a: no interface ens3; b: it is drained: undrain it)"), "{why}");
+
+    cluster.freeze(0);
+    cluster.run(5 * SECOND);
+    cluster.change(VOTER, set_interface("ens3"), verified()).unwrap();
 }
 
 #[test]

@@ -19,6 +19,8 @@ pub(crate) enum CheckAnswer {
     FirstFails,
     /// The first of an item's checks passes, and the others never answer.
     OnlyFirstAnswers,
+    /// The first check passes or fails, and the others cannot run.
+    OnlyFirstRuns(bool),
     /// The service reports a different role.
     Other,
     /// Inconclusive: no connection is left.
@@ -78,6 +80,8 @@ pub(crate) struct HostEffects {
     pub(crate) provider: Option<Provider>,
     /// The host that answers for the items on the network, whether its daemon runs or not.
     pub(crate) answers_on_wire: Option<usize>,
+    /// The hosts that get no answer from their witness.
+    pub(crate) without_witness: BTreeSet<usize>,
 
     /// When each host has run a check.
     pub(crate) check_times: Vec<Vec<Time>>,
@@ -155,6 +159,9 @@ impl TestCluster {
                 effects.messages[at].push((from, topic, data))
             }
             Observation::Effect(Effect::Refresh(call)) => effects.lifetimes.push(call.lifetime.seconds),
+            Observation::Effect(Effect::PingWitness { nonce }) if !effects.without_witness.contains(&at) => {
+                fleet.feed(at, NodeInput::WitnessAnswered { nonce });
+            }
             Observation::Effect(Effect::Cancel { .. }) => effects.cancelled_hooks.push(at),
             _ => {}
         }
@@ -213,7 +220,13 @@ impl TestCluster {
         Some(match self.effects.check_answers[at] {
             CheckAnswer::Well => Ok(()),
             CheckAnswer::FirstFails if call.check.check > 0 => Ok(()),
-            CheckAnswer::Sick | CheckAnswer::FirstFails => Err(CheckFault::Failed("no answer".to_owned())),
+            CheckAnswer::OnlyFirstRuns(_) if call.check.check > 0 => {
+                Err(CheckFault::NotAsked("no such program".to_owned()))
+            }
+            CheckAnswer::OnlyFirstRuns(true) => Ok(()),
+            CheckAnswer::Sick | CheckAnswer::FirstFails | CheckAnswer::OnlyFirstRuns(false) => {
+                Err(CheckFault::Failed("no answer".to_owned()))
+            }
             CheckAnswer::Other => Err(CheckFault::OtherRole("it is a standby".to_owned())),
             CheckAnswer::Full => Err(CheckFault::NotAsked("no connection left".to_owned())),
             CheckAnswer::OnlyFirstAnswers if call.check.check == 0 => Ok(()),

@@ -1,4 +1,4 @@
-//! An item leaves only for a better place: drained servers, new checks and overloaded services.
+//! An item leaves only for a better place: drained servers, checks without a result, and overload.
 
 use serde_json::json;
 
@@ -11,7 +11,8 @@ use crate::interface::NodeInput;
 use crate::io::Command;
 use crate::placement::plan::{self, ClusterState};
 use crate::report::status::{HealthLevel, PROBLEMS_FACT};
-use crate::testing::cluster::{CheckAnswer, MS, TestCluster};
+use crate::testing;
+use crate::testing::cluster::{CheckAnswer, ITEM, MS, TestCluster};
 
 fn keep(config: &mut Config) {
     config.systems[0].items[0].policy.when_all_fail = WhenAllFail::Keep;
@@ -139,8 +140,7 @@ fn a_server_without_the_role_is_no_standby_while_it_reports_a_problem() {
         cluster.run(MS(6000));
         cluster[0].status(cluster.now).healthy()
     };
-    assert!(is_healthy_after(1, Some(problem.clone())), "c is still a standby");
-    assert!(!is_healthy_after(2, Some(problem)));
+    assert!(!is_healthy_after(1, Some(problem)));
     assert!(is_healthy_after(1, None));
 }
 
@@ -166,31 +166,59 @@ fn the_status_names_the_key_that_has_cost_an_item() {
 }
 
 #[test]
-fn a_new_check_takes_nothing_away_before_it_has_passed_somewhere() {
-    let mut cluster = at_home(TestCluster::fixed_config("abc", |_| {}));
-    cluster.effects.check_answers.fill(CheckAnswer::Sick);
-    adopt(&mut cluster, |config| config.systems[0].items[0].checks[0].fall = 1);
-    cluster.run(MS(20_000));
-    assert_eq!(moves(&cluster).iter().filter(|(_, to)| *to == ItemState::Acquiring).count(), 1);
-    assert_eq!(cluster.holders(), [0]);
-    assert!(!cluster[0].status(cluster.now).healthy());
-    cluster.effects.check_answers[2] = CheckAnswer::Well;
-    cluster.run(MS(5000));
-    assert_eq!(cluster.holders(), [2]);
-    cluster.effects.check_answers[2] = CheckAnswer::Sick;
-    cluster.run(MS(5000));
-    assert_eq!(cluster.holders(), [0; 0], "it has passed, so it counts");
+fn a_check_without_a_result_ranks_its_server_lower_but_releases_nothing() {
+    for change in [keep, |_: &mut Config| {}] {
+        let mut cluster = at_home(TestCluster::fixed_config("abc", change));
+        cluster.events.clear();
+        cluster.effects.check_answers.fill(CheckAnswer::Full);
+        adopt(&mut cluster, |config| config.systems[0].items[0].checks[0].fall = 2);
+        cluster.run(MS(20_000));
+        assert_eq!(moves(&cluster), []);
+        let status = cluster[2].status(cluster.now);
+        assert!(status.summary.starts_with("degraded: a does not fully check 0"), "{}", status.summary);
+
+        cluster.effects.check_answers[2] = CheckAnswer::Well;
+        cluster.run(MS(3000));
+        assert_eq!(cluster.holders(), [2]);
+        assert!(cluster.effects.emptied.is_empty());
+
+        cluster.freeze(2);
+        cluster.run(MS(5000));
+        assert_eq!(cluster.holders(), [0, 2]);
+    }
 }
 
 #[test]
-fn a_new_check_that_fails_everywhere_prevents_no_failover() {
-    let mut cluster = at_home(TestCluster::fixed_config("abc", |_| {}));
-    cluster.effects.check_answers.fill(CheckAnswer::Sick);
-    adopt(&mut cluster, |config| config.systems[0].items[0].checks[0].fall = 2);
-    cluster.run(MS(5000));
-    cluster.cut_off(&[0]);
-    cluster.run(MS(15_000));
-    assert_eq!(cluster.holders().iter().filter(|holder| **holder > 0).count(), 1, "{:?}", cluster.states());
+fn beside_a_check_without_a_result_the_others_and_the_link_decide() {
+    for is_link in [false, true] {
+        let mut cluster = at_home(TestCluster::fixed_config("ab", keep));
+        cluster.effects.check_answers.fill(CheckAnswer::OnlyFirstRuns(true));
+        adopt(&mut cluster, |config| config.systems[0].items[0].checks.push(testing::program_check("/y")));
+        cluster.run(MS(8000));
+        assert_eq!(cluster.holders(), [0]);
+
+        if is_link {
+            cluster
+                .feed(0, NodeInput::Usable { item: ITEM, trouble: Some("eth0 has no carrier".to_owned()) });
+        } else {
+            cluster.effects.check_answers[0] = CheckAnswer::OnlyFirstRuns(false);
+        }
+        cluster.run(MS(5000));
+        assert_eq!(cluster.holders(), [1]);
+    }
+}
+
+#[test]
+fn a_role_does_not_outlast_a_restart_of_its_service_behind_a_refused_login() {
+    let mut cluster = started(|config| config.systems[0].items[0].checks[0].passes_on = Some(PassesOn::One));
+    cluster.effects.check_answers = vec![CheckAnswer::Well, CheckAnswer::Other, CheckAnswer::Other];
+    cluster.run(MS(6000));
+
+    cluster.effects.check_answers[0] = CheckAnswer::Sick;
+    cluster.run(MS(1100));
+    cluster.effects.check_answers.fill(CheckAnswer::Full);
+    cluster.run(MS(4000));
+    assert_eq!(cluster.holders(), [0; 0]);
 }
 
 #[test]

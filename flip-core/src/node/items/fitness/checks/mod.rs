@@ -55,6 +55,8 @@ pub(crate) struct HealthChecks {
     systems: Vec<Range<usize>>,
     /// The checks of each item that has its own.
     items: BTreeMap<ItemRef, Range<usize>>,
+    /// The items for which a check has no result here, while another server passes all checks.
+    outranked: BTreeSet<ItemRef>,
     /// The runs that have not ended, by id, each with the index of its check in `trackers`.
     running: BTreeMap<u64, usize>,
     /// Checks that are due, but have to wait because too many run.
@@ -110,8 +112,17 @@ impl HealthChecks {
         config: &Model,
         now: Time,
     ) -> (Vec<Option<usize>>, Vec<usize>) {
-        let Self { trackers, systems: _, items: _, running, waiting, next_id, has_checks: _, warming_up } =
-            std::mem::replace(self, Self::new(config, now));
+        let Self {
+            trackers,
+            systems: _,
+            items: _,
+            outranked,
+            running,
+            waiting,
+            next_id,
+            has_checks: _,
+            warming_up,
+        } = std::mem::replace(self, Self::new(config, now));
 
         let mut new_checks: BTreeSet<_> = (0..self.trackers.len()).collect();
         let mut new_positions = Vec::with_capacity(trackers.len());
@@ -126,13 +137,12 @@ impl HealthChecks {
             }
             new_positions.push(position);
         }
-        for index in &new_checks {
-            self.trackers[*index].added_at = Some(now);
-        }
 
         let new_index = |index: usize| new_positions.get(index).copied().flatten();
         self.running = running.into_iter().filter_map(|(id, index)| Some((id, new_index(index)?))).collect();
         self.waiting = waiting.into_iter().filter_map(new_index).collect();
+        self.outranked = outranked;
+        to.set_of_items(&mut self.outranked);
         self.next_id = next_id;
         self.warming_up = warming_up && !self.trackers.is_empty();
         (new_positions, new_checks.into_iter().collect())
@@ -165,7 +175,9 @@ impl HealthChecks {
 
     /// Returns how fit this node is for an item, by its health checks.
     pub(crate) fn fitness(&self, at: ItemRef) -> Fitness {
-        match self.check_states(at).max() {
+        let without_result = if self.outranked.contains(&at) { Fitness::Unhealthy } else { Fitness::Fit };
+        let states = self.checks_of(at).map(|it| if it.has_no_result() { without_result } else { it.state });
+        match states.max() {
             Some(Fitness::Unproven) if self.warming_up => Fitness::Young,
             worst => worst.unwrap_or_default(),
         }
@@ -176,10 +188,10 @@ impl HealthChecks {
         self.checks_of(at).filter_map(CheckTracker::fault).min()
     }
 
-    /// Returns the items for which this node is not fit, by their health checks.
-    pub(super) fn unfit_items(&self, cx: &Ctx) -> impl Iterator<Item = ItemRef> {
+    /// Returns the items that have a fault here, by their health checks.
+    pub(super) fn affected_items(&self, cx: &Ctx) -> impl Iterator<Item = ItemRef> {
         let items = (!self.trackers.is_empty()).then(|| cx.item_refs());
-        items.into_iter().flatten().filter(|at| self.fitness(*at) != Fitness::Fit)
+        items.into_iter().flatten().filter(|at| self.fault(*at).is_some())
     }
 }
 
@@ -203,11 +215,6 @@ struct CheckTracker {
     has_other_role: bool,
     /// Inconclusive runs in a row, if the last run was one.
     inconclusive_runs: u32,
-    /// At least one run was conclusive.
-    ever_conclusive: bool,
-    /// When an edit of the config added the check; none once it has passed on some server. Until
-    /// then, `inconclusive` does not count its failures.
-    added_at: Option<Time>,
     /// The failure that ended its healthy state was a timeout, while this server held an item that
     /// depends on the check. `hold_down` takes that as a sign of overload by the item's clients.
     timed_out_as_holder: bool,
@@ -250,8 +257,6 @@ impl CheckTracker {
             error: None,
             has_other_role: false,
             inconclusive_runs: 0,
-            ever_conclusive: false,
-            added_at: None,
             timed_out_as_holder: false,
             flaps: FlapCount { times: 0, last: now },
             recovering_since: None,
@@ -262,20 +267,15 @@ impl CheckTracker {
         }
     }
 
-    /// Returns whether no run has been conclusive so far, and probably none will be. Never true for
-    /// a check of a role, such as the primary of a database: ignoring that one could put the item
-    /// on a standby.
-    fn is_never_conclusive(&self) -> bool {
-        !self.ever_conclusive && self.inconclusive_runs >= self.spec.fall && !self.spec.tests_a_role()
-    }
-
     /// Returns whether the check also runs while its item is elsewhere.
     fn runs_on_standby(&self) -> bool {
         self.required_item.is_none() && self.spec.passes_on != Some(PassesOn::Holder)
     }
 
-    const fn fault(&self) -> Option<FaultKind> {
+    fn fault(&self) -> Option<FaultKind> {
         match self.state {
+            _ if self.has_no_result() => Some(FaultKind::NoResult),
+            Fitness::Fit if self.inconclusive_runs >= self.spec.fall => Some(FaultKind::StaleResult),
             Fitness::Fit => None,
             Fitness::Young | Fitness::Unproven => Some(FaultKind::Pending),
             Fitness::Unhealthy if self.recovering_since.is_some() => Some(FaultKind::Old),
@@ -310,7 +310,7 @@ impl CheckTracker {
 /// check's own item if a script or `first` starts its service on the holder, or else the
 /// item whose address the check connects to. `item` is none for a check of the whole system. Only
 /// the holder runs such a check, and the other servers count as fit.
-fn required_item(system: &ModelSystem, item: Option<usize>, check: &Check) -> Option<usize> {
+pub(crate) fn required_item(system: &ModelSystem, item: Option<usize>, check: &Check) -> Option<usize> {
     if item.is_some_and(|item| system.hooks.runs_services || !system.items[item].first.is_empty()) {
         return item;
     }
@@ -334,6 +334,10 @@ impl Items {
     /// `"when_all_fail": "keep"`, and either placement finds no better server or there is no
     /// quorum.
     pub(crate) fn is_kept_while_unhealthy(&self, base: &LowerLayers, at: ItemRef, state: ItemState) -> bool {
+        // A check without a result releases nothing: the item is handed over as in a planned move.
+        if state == ItemState::Active && self.fitness.checks.fault(at) == Some(FaultKind::NoResult) {
+            return true;
+        }
         if base.cx.config.item_at(at).policy.when_all_fail != WhenAllFail::Keep {
             return false;
         }

@@ -5,8 +5,8 @@
 //! check in `HealthChecks::trackers`.
 //!
 //! A run is *inconclusive* (`CheckFault::NotAsked`) if the service could not be queried. Such a run
-//! usually leaves a healthy check healthy. Where `keeps_state_if_inconclusive` denies that, it
-//! counts as a failure.
+//! usually leaves the state alone. Where `keeps_state_if_inconclusive` denies that, it counts as a
+//! failure.
 //!
 //! A *hold-down* is a further time for which a recovered check has to succeed, for example because
 //! it has failed often of late (*flapped*).
@@ -36,13 +36,12 @@ impl HealthChecks {
             tracker.inconclusive_runs = tracker.inconclusive_runs.saturating_add(1);
         } else {
             tracker.inconclusive_runs = 0;
-            tracker.ever_conclusive = true;
         }
 
         match result {
             Ok(()) => self.count_success(base, table, assignment, index),
             Err(CheckFault::NotAsked(error)) if self.keeps_state_if_inconclusive(base, table, index) => {
-                self.note_inconclusive(base, table, index, error);
+                self.note_inconclusive(base, index, error);
             }
             Err(fault) => self.count_failure(base, table, index, fault),
         }

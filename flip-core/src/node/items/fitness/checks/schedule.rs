@@ -155,12 +155,10 @@ impl FitnessTracker {
                     is_holder && !is_ping && base.cx.now.since(run.since) >= tracker.spec.timeout;
             }
 
-            // The failure of a check that an edit has added counts as inconclusive until the check
-            // has passed on some server.
-            let result = self.checks.downgrade_failure_of_new_check(base, index, result);
             let fault_before = self.checks.trackers[index].fault();
             self.checks.count_run(base, table, assignment, index, result);
             if self.checks.trackers[index].fault() != fault_before {
+                self.rank_checks_without_result(base, table);
                 table.mark_fitness_changed();
             }
             self.checks.note_result_for_moves(base, table, index, run.since);
@@ -228,10 +226,11 @@ impl HealthChecks {
         base.cx.timers.set(NodeTimer::Check(index), base.cx.now + tracker.spec.interval);
         // With this, `end_hold_down_if_harmful` makes the check healthy if no fit peer is left.
         tracker.recovering_since = Some(base.cx.now);
-        // The check no longer counts as new, so its failures are not excused as inconclusive.
-        tracker.added_at = None;
         // A skipped run does not show that the check passes without the load of clients.
         tracker.timed_out_as_holder = false;
+        if std::mem::take(&mut tracker.inconclusive_runs) > 0 {
+            table.mark_fitness_changed();
+        }
 
         let has_failed = tracker.flaps.recent(base.cx.now) > 0;
         let is_left_to_peer = has_failed

@@ -35,7 +35,7 @@ fn an_item_goes_where_its_checks_succeed_and_returns_when_they_do_again() {
     for node in cluster.nodes() {
         let status = node.status(cluster.now);
         assert_eq!(status.items[0].unhealthy_on, ["a"], "everybody knows");
-        assert!(status.healthy(), "it is held where it can be: {status:?}");
+        assert_eq!(status.summary, "degraded: a is no standby for 0 (health check fails)");
     }
     let own = &cluster[0].status(cluster.now).items[0].checks[0];
     assert_eq!((own.health, own.error.as_deref()), (CheckHealth::Unhealthy, Some("no answer")));
@@ -182,14 +182,8 @@ fn an_inconclusive_check_changes_nothing() {
         *node == 0 && matches!(event, Event::CheckFailed { error, .. } if error == "no connection left")
     });
     assert_eq!(reported.count(), 1, "once, not at each run");
-    let status = cluster[0].status(cluster.now);
-    assert_eq!(
-        status.problems().next().as_deref(),
-        Some(
-            "0 is not being monitored on a: no connection \
-                                                          left"
-        )
-    );
+    let problem = cluster[1].status(cluster.now).problems().next();
+    assert_eq!(problem.unwrap(), "a does not fully check 0 (health check cannot run)");
 
     // The same after a restart of the daemon, which finds the item there.
     cluster.restore(0);
@@ -257,7 +251,6 @@ fn an_item_leaves_a_dead_server_though_no_check_can_ask() {
         (0..2).filter(|item| cluster[node].item_state(at(*item)) == ItemState::Active).count()
     };
     assert_eq!((held(&cluster, 0), held(&cluster, 1)), (1, 1), "each stays where it is");
-    // A new check counts once it has passed.
     cluster.effects.check_answers[0] = CheckAnswer::Well;
     cluster.run(MS(2000));
     cluster.effects.check_answers[0] = CheckAnswer::Sick;
@@ -351,11 +344,11 @@ fn where_all_fail_nobody_holds_it_unless_the_config_says_keep() {
         let status = cluster[2].status(cluster.now);
         assert_eq!(status.items[0].unhealthy_on, ["a", "b", "c"]);
         let problem = if keeps {
-            "0 is active but unhealthy on b: no server is healthier"
+            "0 is active but unhealthy on b: no server is healthier (c: exec /x: no answer)"
         } else {
-            "0 is active nowhere: unhealthy on a, b and c"
+            "0 is active nowhere: unhealthy on a, b and c (c: exec /x: no answer)"
         };
-        assert_eq!(status.problems().next().as_deref(), Some(problem));
+        assert_eq!(Vec::from_iter(status.problems()), [problem]);
         // The first server that is healthy gets it.
         cluster.effects.check_answers[2] = CheckAnswer::Well;
         cluster.run(MS(3000));
@@ -420,6 +413,11 @@ fn a_check_of_the_system_is_run_once_for_all_its_items() {
     cluster.effects.check_answers[0] = CheckAnswer::Sick;
     cluster.run(MS(5000));
     assert_eq!((held(&cluster[0]), held(&cluster[1])), (0, 4));
+
+    cluster.effects.check_answers[1] = CheckAnswer::Sick;
+    cluster.run(MS(5000));
+    let first = cluster[1].status(cluster.now).problems().next();
+    assert_eq!(first.unwrap(), "0, 1 and 2 are active nowhere: unhealthy on a and b (b: exec /y: no answer)");
 }
 
 #[test]

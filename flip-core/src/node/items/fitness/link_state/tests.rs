@@ -1,13 +1,12 @@
 //! The table of the states, and whole nodes whose links fail.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::event::ItemState::{Active, Failing, Standby};
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
-use crate::config::{Config, Executable, Interface, IpItem, IsolationPolicy};
+use crate::config::{Config, Interface, IpItem, IsolationPolicy};
 use crate::interface::NodeInput;
 use crate::node::items::fitness::link_state::{ItemLinkFault, LinkFaults, LinkTransition};
 use crate::testing::cluster::{CheckAnswer, ITEM, MS, TestCluster};
@@ -143,7 +142,7 @@ fn a_standby_without_a_link_gets_nothing() {
     lose(&mut cluster, 1);
     cluster.run(MS(60));
     assert_eq!(cluster.states(), [Active, Failing, Standby]);
-    assert!(cluster[0].status(cluster.now).healthy(), "it is held where it belongs");
+    assert_eq!(cluster[0].status(cluster.now).summary, "degraded: b is no standby for 0 (unusable)");
     lose(&mut cluster, 0);
     cluster.run(MS(60));
     assert_eq!(cluster.holders(), [2]);
@@ -225,46 +224,4 @@ fn items_that_are_not_in_the_config_are_ignored() {
         cluster.feed(0, NodeInput::Usable { item, trouble: trouble.clone() });
     }
     assert!(cluster[0].parts.items.fitness.links.faults.is_empty());
-}
-
-/// A database that becomes a replica of the new holder must not get the clients back before.
-#[test]
-fn an_item_comes_home_when_its_program_has_made_this_server_ready() {
-    for checked in [false, true] {
-        let mut cluster = TestCluster::fixed_config("ab", |config| {
-            let program = Executable { path: "/notify".to_owned(), args: Vec::new() };
-            config.systems[0].items[0].notify = Some(Arc::new(program));
-            if !checked {
-                config.systems[0].items[0].checks.clear();
-            }
-            config.timing.mature = MATURE;
-            config.timing.hook_timeout = MS(20_000);
-        });
-        let runs = |cluster: &mut TestCluster, node: usize, runs| {
-            let item = cluster[node].parts.base.cx.item_id(ITEM);
-            cluster.feed(node, NodeInput::Preparing { item, runs });
-        };
-        cluster.run(MS(1000));
-        runs(&mut cluster, 1, true);
-        assert_eq!(cluster.holders(), [0]);
-        // The other server is not ready either, but nobody else is there.
-        cluster.feed(0, NodeInput::Usable { item: ITEM, trouble: Some("eth0 has no carrier".to_owned()) });
-        cluster.run(MS(100));
-        assert_eq!(cluster.holders(), [1], "checked: {checked}");
-        cluster.feed(0, NodeInput::Usable { item: ITEM, trouble: None });
-        // It is told `released` as soon as it may have the item again.
-        let back = |cluster: &TestCluster| cluster.state(0) == Standby;
-        while !back(&cluster) {
-            cluster.run(MS(1));
-        }
-        runs(&mut cluster, 0, true);
-        cluster.run(MATURE + MS(5000));
-        assert_eq!(cluster.holders(), [1], "checked: {checked}");
-        runs(&mut cluster, 0, false);
-        cluster.run(MS(500));
-        assert_eq!(cluster.holders(), [0], "checked: {checked}");
-        runs(&mut cluster, 1, true);
-        cluster.run(MS(20_100));
-        assert!(!cluster[1].parts.items.fitness.links.is_notify_running(ITEM), "the time limit");
-    }
 }

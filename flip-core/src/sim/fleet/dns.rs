@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
 use std::time::Duration;
 
 use rand::seq::SliceRandom;
@@ -21,8 +22,8 @@ pub(crate) struct Dns {
     pub(in crate::sim) add_delay: Duration,
     /// How long after its end a machine is still listed.
     pub(in crate::sim) remove_delay: Duration,
-    /// Until then, the name has no address at all.
-    pub(in crate::sim) empty_until: Time,
+    /// The last time in which the name had no address at all.
+    pub(in crate::sim) empty: Range<Time>,
     records: Vec<DnsRecord>,
 }
 
@@ -54,7 +55,7 @@ impl Dns {
 
     pub(in crate::sim) fn addresses(&self, now: Time) -> BTreeSet<SocketAddr> {
         let is_listed = |record: &&DnsRecord| {
-            self.empty_until <= now && record.from <= now && record.until.is_none_or(|until| now < until)
+            self.empty.end <= now && record.from <= now && record.until.is_none_or(|until| now < until)
         };
         self.records.iter().filter(is_listed).map(|record| record.addr).collect()
     }

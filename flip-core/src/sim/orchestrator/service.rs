@@ -98,10 +98,15 @@ impl Orchestrator {
         let has_bad_release = |at: usize| machines[at].program.as_ref().is_some_and(|it| it.behavior.fails);
         let mut good = self.replicas.iter().copied().filter(|at| !has_bad_release(*at));
 
+        // A pod that has started since DNS went empty has an address that nobody can know.
+        let is_findable = |machine: &Machine| !self.fleet.dns.empty.contains(&machine.node_since);
+
         if !good.clone().any(|at| self.could_serve(at, |_| true)) {
             Some("an item was not served while only a bad release could have")
-        } else if !good.any(|at| self.could_serve(at, |machine| !machine.is_disk_full())) {
+        } else if !good.clone().any(|at| self.could_serve(at, |machine| !machine.is_disk_full())) {
             Some("an item was not served while a disk that it needed was full")
+        } else if !good.any(|at| self.could_serve(at, is_findable)) {
+            Some("an item was not served while most voters had new addresses, and DNS was empty")
         } else {
             None
         }

@@ -50,7 +50,10 @@ impl Orchestrator {
             Step::ForceOut { survivor } => self.force_out(self.select(Group::One(survivor))[0]),
             Step::LateDns { ms: delay } => self.fleet.dns.add_delay = ms(delay),
             Step::StaleDns { ms: delay } => self.fleet.dns.remove_delay = ms(delay),
-            Step::EmptyDns { ms: span } => self.fleet.dns.empty_until = self.fleet.now + ms(span),
+            Step::EmptyDns { ms: span } => {
+                let (now, empty) = (self.fleet.now, &mut self.fleet.dns.empty);
+                *empty = if empty.contains(&now) { empty.start } else { now }..now + ms(span);
+            }
             Step::ReuseAddresses => drop(self.free_addresses.get_or_insert_default()),
             Step::RemoveItem { at } => {
                 self.add_item(self.select(Group::One(at + 1))[0]);

@@ -59,7 +59,9 @@ fn a_standby_without_rights_is_reported_and_passed_over() {
     assert_eq!(holder(&status), Some("a"), "nothing was taken away");
 
     fs::remove_file(dir.path().join("c")).unwrap();
-    watch.until(TIMEOUT, Status::healthy).unwrap();
+    let status = watch.until(TIMEOUT, |status| status.summary.contains("b is no standby for x")).unwrap();
+    assert!(status.summary.starts_with("degraded: a could not bring up x"), "{}", status.summary);
+
     local.kill(0).unwrap();
     let status = watch.until(TIMEOUT, |status| holder(status).is_some_and(|holder| holder != "a")).unwrap();
     assert_eq!(holder(&status), Some("c"), "although b is preferred");

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::event::ItemState;
 use crate::base::fitness::FaultKind;
 use crate::base::id::ItemRef;
 use crate::node::explain::Observer;
@@ -32,7 +31,14 @@ impl Observer<'_> {
 
         for ((server, kind), items) in groups {
             let names: Vec<_> = items.iter().map(|at| cx.config.item_at(*at).name.as_str()).collect();
-            let lack = if kind.may_leave_fit() { "does not fully check" } else { "is no standby for" };
+            let is_active = |at: &ItemRef| self.is_active_on(server, *at);
+            let lack = if kind.may_leave_fit() {
+                "does not fully check"
+            } else if items.iter().any(is_active) {
+                "could not bring up"
+            } else {
+                "is no standby for"
+            };
             let why = self.describe_fault(items[0], server, kind);
             texts.push(format!("{} {lack} {} ({why})", cx.server_name(server), join_first_names(&names)));
         }
@@ -60,10 +66,7 @@ impl Observer<'_> {
 
     fn is_served(&self, at: ItemRef) -> bool {
         let mut reporters = self.base.other_reporters(at).chain([self.base.cx.config.me]);
-        reporters.any(|server| {
-            self.items.table.state_on(self.base, server, at) == ItemState::Active
-                && !self.is_unhealthy(at, server)
-        })
+        reporters.any(|server| self.is_active_on(server, at) && !self.is_unhealthy(at, server))
     }
 
     /// Returns a server's fault, if somebody has to repair it. A standby is expected to lack a role.

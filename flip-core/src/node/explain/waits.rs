@@ -76,7 +76,7 @@ impl Observer<'_> {
     }
 
     /// Returns whether an item is active on this server, or on another one that is up.
-    fn is_active_on(&self, server: usize, at: ItemRef) -> bool {
+    pub(super) fn is_active_on(&self, server: usize, at: ItemRef) -> bool {
         let is_up = server == self.base.cx.config.me || self.base.members.view.is_up(server);
         is_up && self.items.table.state_on(self.base, server, at) == ItemState::Active
     }

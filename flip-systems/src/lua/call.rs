@@ -13,16 +13,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flip_core::config::System;
+use flip_runtime::os::lock;
 use mlua::{FromLuaMulti, IntoLua, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value};
 use serde_json::Map;
 
 use super::api::ApiContext;
-use super::engine::{CallReport, EngineContext, ScriptCall, ScriptOutcome};
+use super::engine::{CallReport, EngineContext, ScriptCall, ScriptHook, ScriptOutcome};
 use super::errors::{describe_error, prefix_with_file, returned_reason, stop_message};
-use super::json;
+use super::host::{ScriptLogLevel, ScriptLogLine};
 use super::meter::{Meter, MeteredCall};
 use super::sandbox::Sandbox;
 use super::script::Script;
+use super::{json, library};
 use crate::system::token::fencing_token;
 
 /// The function of a script that a call runs.
@@ -132,11 +134,29 @@ pub(super) async fn execute(
     };
     // A script that was stopped inside `flip.lock` or `flip.cached` still has that lock.
     context.locks.release_all();
+    if matches!((entry, &result), (EntryPoint::Hook, Ok(ScriptOutcome::Yes))) {
+        warn_of_ignored_failure(&context, call);
+    }
 
     let wall = start.elapsed();
     let report =
         CallReport { result, wall, cpu: meter.cpu(), overrun: meter.overrun(), memory, steps: meter.steps() };
     Attempt { report, retry_after, pool_listing }
+}
+
+/// Logs an `alive` or `down` that has succeeded although its last program has not. `flip.exec`
+/// only returns the exit code, and many scripts forget to look at it.
+fn warn_of_ignored_failure(context: &ApiContext, call: &ScriptCall) {
+    // The built-in scripts ask programs whose answer is an exit code, such as "not running".
+    let is_built_in = library::script(&call.script.name).is_some_and(|it| Arc::ptr_eq(it, &call.script));
+    if is_built_in || !matches!(call.hook, ScriptHook::Alive | ScriptHook::Down) {
+        return;
+    }
+    let Some(failure) = lock(&context.last_program_failure).take() else { return };
+
+    let ApiContext { shared, file, system, item, .. } = context;
+    let text = format!("`{}` succeeded, but its last program failed: {failure}", call.hook.name());
+    shared.log.line(&ScriptLogLine { level: ScriptLogLevel::Warn, script: file, system, item, text: &text });
 }
 
 /// Returns the item's own entry in the config, if that has settings for the hooks or an address.

@@ -37,6 +37,11 @@ pub trait Host: Send + Sync {
 pub trait Log: Send + Sync {
     /// Writes one line.
     fn line(&self, line: &ScriptLogLine<'_>);
+
+    /// Is told of each program of `flip.exec`: its exit code and its standard error, or why it has
+    /// none. The arguments in `command` may be secrets.
+    #[doc(hidden)]
+    fn program(&self, _command: &str, _result: Result<(i32, &[u8]), &str>) {}
 }
 
 /// A line that a script wrote.

@@ -8,12 +8,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use flip_core::Node;
 use flip_core::config::Config;
+use flip_core::internal::text::printable;
 use flip_core::status::Status;
 use flip_systems::internal::clock;
 use flip_systems::lua::host::{HostFuture, ScriptLogLine};
 use flip_systems::lua::{Host, Log};
 
-/// Prints the log of the script to standard output.
+/// Prints the log of the script, and its programs.
 pub(super) struct StdoutLog;
 
 impl Log for StdoutLog {
@@ -21,6 +22,20 @@ impl Log for StdoutLog {
         let level = format!("{:?}", line.level).to_lowercase();
         // A closed standard output is no reason to fail.
         let _ = writeln!(io::stdout(), "{level:5} {}", line.text);
+    }
+
+    fn program(&self, command: &str, result: Result<(i32, &[u8]), &str>) {
+        let (ending, errors) = match result {
+            Ok((code, errors)) => (format!("exit code {code}"), String::from_utf8_lossy(errors)),
+            Err(why) => ("no exit code".to_owned(), why.into()),
+        };
+
+        // Standard output has only what the script says, for those who compare it with a file.
+        let mut out = io::stderr().lock();
+        let _ = writeln!(out, "exec  {}: {ending}", printable(command));
+        for line in errors.lines() {
+            let _ = writeln!(out, "      {}", printable(line));
+        }
     }
 }
 

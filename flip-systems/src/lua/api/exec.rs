@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flip_runtime::os::lock;
 use mlua::{BString, Value};
 use tokio::process::Command;
 
@@ -40,7 +41,19 @@ pub(in crate::lua) struct ExecOutput {
     pub(in crate::lua) stderr: Vec<u8>,
 }
 
+impl ExecOutput {
+    /// Describes an exit code other than 0.
+    fn failure(&self, program: &str) -> Option<String> {
+        let said = last_line(&self.stderr).map(|line| format!(": {line}")).unwrap_or_default();
+        (self.code != 0).then(|| format!("{program} exited with {}{said}", self.code))
+    }
+}
+
 impl ExecRequest {
+    fn program(&self) -> String {
+        self.command.as_std().get_program().to_string_lossy().into_owned()
+    }
+
     /// Returns the program and its arguments, with spaces between them.
     pub(in crate::lua) fn command_line(&self) -> String {
         let command = self.command.as_std();
@@ -55,12 +68,23 @@ pub(super) async fn exec(
     (program, args, options): (Value, Value, Value),
 ) -> ApiResult<(i32, BString, BString)> {
     let request = parse_request(&context, &program, &args, &options)?;
+    let (program, command_line) = (request.program(), request.command_line());
+
     // `flip hook run` can test a script with a recording, which either stores the output of each
     // program or replays a stored output instead of running the program.
-    let output = match context.shared.recording.get() {
-        Some(recording) => recording.exec(request).await?,
-        None => run(request).await?,
+    let result = match context.shared.recording.get() {
+        Some(recording) => recording.exec(request).await,
+        None => run(request).await,
     };
+
+    let ending = result.as_ref().map(|output| (output.code, output.stderr.as_slice()));
+    context.shared.log.program(&command_line, ending.map_err(String::as_str));
+    *lock(&context.last_program_failure) = match &result {
+        Ok(output) => output.failure(&program),
+        Err(why) => Some(why.clone()),
+    };
+
+    let output = result?;
     Ok((output.code, BString::from(output.stdout), BString::from(output.stderr)))
 }
 
@@ -123,8 +147,8 @@ fn parse_arguments(args: &Value) -> ApiResult<Vec<OsString>> {
 
 /// Runs a process until it exits. Dropping the future kills its process group.
 pub(in crate::lua) async fn run(request: ExecRequest) -> Result<ExecOutput, String> {
+    let name = request.program();
     let ExecRequest { mut command, stdin, timeout, keeps_tail, launcher } = request;
-    let name = command.as_std().get_program().to_string_lossy().into_owned();
     let options =
         RunOptions { input: &stdin, wants_stdout: true, drain_timeout: OUTPUT_DRAIN_TIMEOUT, run_key: None };
 

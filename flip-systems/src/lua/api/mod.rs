@@ -20,8 +20,8 @@ mod os;
 pub(super) mod state;
 mod strings;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mlua::{FromLuaMulti, Function, IntoLuaMulti, Lua, MultiValue, Value};
@@ -58,6 +58,8 @@ pub(super) struct ApiContext {
     pub(super) modules: Arc<Modules>,
     pub(super) locks: locks::HeldLocks,
     pub(super) retry_signal: RetrySignal,
+    /// Why the latest program of `flip.exec` has failed; none if it has not.
+    pub(super) last_program_failure: Mutex<Option<String>>,
 }
 
 /// The arguments of `flip.later`, by which a script ends its call and asks for another one.
@@ -97,6 +99,7 @@ impl ApiContext {
             modules: Arc::clone(&script.modules),
             locks: locks::HeldLocks::default(),
             retry_signal: RetrySignal::default(),
+            last_program_failure: Mutex::default(),
         }
     }
 

@@ -19,7 +19,7 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::parser::ValueSource;
-use clap::{CommandFactory, FromArgMatches};
+use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
 use cli::{Cli, CliCommand, HookCommand, help, man};
 use commands::{
@@ -32,15 +32,12 @@ pub fn main() -> ExitCode {
     let mut command = help::command();
     let mut matches = command.get_matches_mut();
     // Only the raw matches tell whether `--config` was given, and parsing them below consumes them.
-    let has_default_config = ["check", "export"].iter().any(|name| {
-        let arguments = matches.subcommand_matches(name);
-        arguments.is_some_and(|arguments| arguments.value_source("config") == Some(ValueSource::DefaultValue))
-    });
+    let has_default_config = has_default_config(&matches);
 
     let parsed = Cli::from_arg_matches_mut(&mut matches);
     let mut cli = parsed.unwrap_or_else(|error| error.format(&mut command).exit());
     if has_default_config {
-        use_daemon_config(&mut cli);
+        choose_config(&mut cli);
     }
 
     match dispatch(cli) {
@@ -102,10 +99,30 @@ fn dispatch(cli: Cli) -> Outcome {
     }
 }
 
-/// Gives `flip check` and `flip export` the file of the daemon that runs here, if there is one.
-fn use_daemon_config(cli: &mut Cli) {
+/// Returns whether the command has `--config`, and it was not given.
+fn has_default_config(matches: &ArgMatches) -> bool {
+    match matches.subcommand() {
+        Some((_, arguments)) => has_default_config(arguments),
+        None => {
+            matches.ids().any(|id| id == "config")
+                && matches.value_source("config") == Some(ValueSource::DefaultValue)
+        }
+    }
+}
+
+/// Gives the commands that read a config the file of the daemon that runs here, if there is one. A
+/// cluster on loopback goes into the current folder, so that it needs no root.
+fn choose_config(cli: &mut Cli) {
     let (config, state, id) = match &mut cli.command {
+        Some(CliCommand::Init(args)) if args.is_on_loopback() => {
+            args.config = "cluster.json".into();
+            return;
+        }
         Some(CliCommand::Check(args)) => (&mut args.config.config, &args.state, &args.config.id),
+        Some(CliCommand::Simulate(args)) => (&mut args.config.config, &args.state, &args.config.id),
+        Some(CliCommand::Hook(HookCommand::Run(args))) => {
+            (&mut args.config.config, &args.state, &args.config.id)
+        }
         Some(CliCommand::Export(args)) if args.daemon.api.is_none() => {
             (&mut args.config, &args.daemon.state, &args.daemon.id)
         }

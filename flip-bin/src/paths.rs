@@ -85,7 +85,7 @@ pub fn server_dir(state_dir: &Path, id: &str) -> PathBuf {
     state_dir.join(file_name(id))
 }
 
-/// Notes which config a daemon runs, for `flip check` and `flip export`.
+/// Notes which config a daemon runs, for commands such as `flip check`.
 pub fn record_config_path(server_dir: &Path, config: &Path) {
     let Ok(config) = std::path::absolute(config) else { return };
     let record = server_dir.join(CONFIG_PATH_FILE);
@@ -101,7 +101,12 @@ pub fn record_config_path(server_dir: &Path, config: &Path) {
 /// Returns the config of the daemon that runs on this host, if it is a file.
 pub fn daemon_config_path(args: &StateArgs, id: Option<&str>) -> Option<PathBuf> {
     let socket = find_socket(args, id).ok().filter(|socket| UnixStream::connect(socket).is_ok())?;
-    let recorded = std::fs::read(socket.with_file_name(CONFIG_PATH_FILE)).ok()?;
+    recorded_config_path(socket.parent()?)
+}
+
+/// Returns the config with which a server's daemon was last started, if it is a file.
+pub fn recorded_config_path(server_dir: &Path) -> Option<PathBuf> {
+    let recorded = std::fs::read(server_dir.join(CONFIG_PATH_FILE)).ok()?;
     let config = PathBuf::from(OsString::from_vec(recorded));
 
     // A daemon that has dropped root could record the path of a file that it has written itself. So
@@ -150,7 +155,12 @@ pub fn find_socket(args: &StateArgs, id: Option<&str>) -> anyhow::Result<PathBuf
 
     let dir = state_dir(args)?;
     let found = find_admin_socket(args, &dir, id);
-    if rustix::process::geteuid().is_root() || found.as_ref().is_ok_and(|path| path.exists()) {
+    // The socket of a daemon that this user once tried, and killed, must not hide that of root.
+    let is_stale =
+        |path| UnixStream::connect(path).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
+    if rustix::process::geteuid().is_root()
+        || found.as_ref().is_ok_and(|path| path.exists() && !is_stale(path))
+    {
         return found;
     }
 

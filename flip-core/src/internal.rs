@@ -3,6 +3,7 @@
 pub use crate::base::event::JOIN_ACTION;
 pub use crate::base::secret::{Secret, without_arguments};
 pub use crate::base::{codec, limits, text};
+pub use crate::catalog::merged_file::merged_file;
 pub use crate::config::key_path::{KeyPath, PathStep};
 pub use crate::config::model::{ItemChanges, ItemList, Model, ModelItem, ModelSystem, item_visits};
 pub use crate::config::names::check_system_names;

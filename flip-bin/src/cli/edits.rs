@@ -64,8 +64,9 @@ pub struct MoveArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum ServerCommand {
-    /// Adds a server to the end of the list. Start its daemon with `--join`, or with a config file
-    /// that lists the server.
+    /// Adds a server, and prints the commands for its host.
+    ///
+    /// These contain the cluster's key. With --json, they are not printed.
     Add {
         /// The server's id.
         #[arg(value_name = "ID")]
@@ -82,6 +83,19 @@ pub enum ServerCommand {
         /// Other keys of the server's entry in `servers`, such as config='{"interface":"eth1"}'.
         #[arg(long = "set", value_name = "KEY=VALUE")]
         settings: Vec<KeyValueArg>,
+        #[command(flatten)]
+        edit: EditArgs,
+    },
+    /// Prints the commands with which a new host takes the place of a server that is down.
+    ///
+    /// It keeps the server's id, settings and vote. The commands contain the cluster's key.
+    #[command(mut_arg("json", |json| json.hide(true).conflicts_with("server")))]
+    Replace {
+        /// The server's id.
+        #[arg(value_name = "ID")]
+        server: String,
+        /// The address of the new host, if it has another one: HOST or HOST:PORT.
+        address: Option<HostPortArg>,
         #[command(flatten)]
         edit: EditArgs,
     },
@@ -102,7 +116,7 @@ pub enum ServerCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum SystemCommand {
-    /// Adds a system without items. Servers participate if they list the system in `systems`.
+    /// Adds a system without items.
     Add {
         /// The system's name.
         name: String,
@@ -110,6 +124,9 @@ pub enum SystemCommand {
         /// `down`.
         #[arg(long, value_name = "HANDLER")]
         handler: Option<String>,
+        /// The servers that may hold its items. The system is added to their `systems`.
+        #[arg(long, value_name = "SERVERS", value_delimiter = ',')]
+        on: Vec<String>,
         /// Other keys of the system's entry in `cluster.system`, such as type=replicate, isolated=drop or
         /// config='{"interface":"eth1"}'.
         #[arg(value_name = "KEY=VALUE")]

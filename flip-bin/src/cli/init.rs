@@ -9,21 +9,29 @@ use clap::Args;
 use flip_core::config::is_host_name;
 
 use super::DEFAULT_CONFIG_PATH;
+use super::values::KeyValueArg;
 
 #[derive(Debug, Args)]
 pub struct InitArgs {
-    /// The servers that may hold the addresses: NAME=IP, or a host name that all of them resolve.
-    #[arg(value_name = "SERVER", required = true, value_delimiter = ',')]
+    /// The servers that may hold the items: NAME=IP, or a host name that all of them resolve. Default
+    /// with --script: a, b and c on this machine, with `cluster.json` in the current folder.
+    #[arg(value_name = "SERVER", required_unless_present = "script", value_delimiter = ',')]
     pub servers: Vec<NewServerArg>,
     /// A server that only votes, such as a third one beside two.
-    #[arg(long = "arbiter", value_name = "SERVER", value_delimiter = ',')]
+    #[arg(long = "arbiter", value_name = "SERVER", value_delimiter = ',', requires = "servers")]
     pub arbiters: Vec<NewServerArg>,
     /// An unused address that moves between the servers. May be repeated.
-    #[arg(long = "address", value_name = "IP[/PREFIX]", required = true, value_delimiter = ',')]
+    #[arg(long = "address", value_name = "IP[/PREFIX]", value_delimiter = ',', requires = "servers",
+        required_unless_present_any = ["script", "join"])]
     pub addresses: Vec<String>,
-    /// A health check that runs every second: a URL, tcp:PORT, or the absolute path of a program.
-    #[arg(long, value_name = "CHECK")]
-    pub check: Option<CheckArg>,
+    /// A Lua script that starts and stops an item. It goes into the folder `scripts` beside the
+    /// config. If there is no such file, you get a script to begin with.
+    #[arg(long, value_name = "FILE")]
+    pub script: Option<ScriptArg>,
+    /// A health check that runs every second: a URL, tcp:PORT, or the absolute path of a program. May
+    /// be repeated.
+    #[arg(long = "check", value_name = "CHECK")]
+    pub checks: Vec<CheckArg>,
     /// The interface for the addresses. Default: on each server, the one in their network (`auto`).
     #[arg(long, value_name = "NAME")]
     pub interface: Option<String>,
@@ -38,6 +46,60 @@ pub struct InitArgs {
     /// The config to write. The key goes into the file `key` beside it.
     #[arg(short, long, value_name = "FILE", default_value = DEFAULT_CONFIG_PATH)]
     pub config: PathBuf,
+    /// Writes the short file with which SERVER joins the cluster of these members. `flip server add`
+    /// prints the whole command.
+    #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',',
+        conflicts_with_all = ["arbiters", "addresses", "script", "checks", "witness"])]
+    pub join: Vec<String>,
+    /// With --join: the systems whose items the server may hold.
+    #[arg(long, value_name = "LIST", value_delimiter = ',', requires = "join")]
+    pub systems: Vec<String>,
+    /// With --join: another key of the file, such as cluster_id=office.
+    #[arg(long = "set", value_name = "KEY=VALUE", requires = "join")]
+    pub settings: Vec<KeyValueArg>,
+}
+
+impl InitArgs {
+    /// Returns whether the cluster is for trying a script on this machine.
+    pub const fn is_on_loopback(&self) -> bool {
+        self.servers.is_empty()
+    }
+
+    /// Returns the servers that may hold items.
+    pub fn holders(&self) -> Vec<NewServerArg> {
+        if !self.is_on_loopback() {
+            return self.servers.clone();
+        }
+
+        let on_loopback = |(id, n): (&str, u8)| NewServerArg { id: id.into(), host: format!("127.0.0.{n}") };
+        ["a", "b", "c"].into_iter().zip(1..).map(on_loopback).collect()
+    }
+}
+
+/// The script of a new cluster.
+#[derive(Clone, Debug)]
+pub struct ScriptArg {
+    /// The file as it was typed, which need not exist.
+    pub path: PathBuf,
+    /// Its name without `.lua`, which is also that of its system.
+    pub name: String,
+}
+
+impl FromStr for ScriptArg {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let file = text.rsplit('/').next().unwrap_or(text);
+        let name = file.strip_suffix(".lua").unwrap_or(file);
+
+        let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "_-".contains(letter);
+        if name.is_empty() || !name.chars().all(is_plain) {
+            return Err(
+                "expected a file such as job.lua, with letters, digits, _ and - in its name".to_owned()
+            );
+        }
+        Ok(Self { path: text.into(), name: name.to_owned() })
+    }
 }
 
 /// A server of a new cluster.

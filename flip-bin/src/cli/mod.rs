@@ -23,7 +23,7 @@ use crate::shared::keys::KeyId;
 pub use edits::{
     EditArgs, ForceArgs, FreezeArgs, ItemCommand, MoveArgs, ReloadArgs, ServerCommand, SetArgs, SystemCommand,
 };
-pub use init::{CheckArg, InitArgs, WitnessArg};
+pub use init::{CheckArg, InitArgs, ScriptArg, WitnessArg};
 pub use values::{HostPortArg, ImportSource, KeyValueArg};
 use values::{duration_in, parse_duration, parse_new_item, parse_period};
 
@@ -103,21 +103,23 @@ pub enum CliCommand {
     /// Writes a first config and the key.
     ///
     /// Run it on one server, and it prints what to type on the others. For example: `flip init
-    /// web1=10.0.0.1 web2=10.0.0.2 --arbiter vote=10.0.0.3 --address 10.0.0.50`. No file is replaced.
-    /// Exit code: 0 done, 1 refused, and nothing was written.
+    /// web1=10.0.0.1 web2=10.0.0.2 --arbiter vote=10.0.0.3 --address 10.0.0.50`. To try a script on one
+    /// machine: `flip init --script job.lua`. No file is replaced. Exit code: 0 done, 1 refused, and
+    /// nothing was written.
     Init(InitArgs),
     /// Checks a config for errors and likely mistakes.
     ///
-    /// On a server of the cluster, also shows what `flip reload` would change with this file. Without
-    /// --config, checks the file of the daemon that runs here, if one does. Exit code: 0 valid, 1
-    /// warnings with --strict, 2 errors, or a reload would refuse the file.
+    /// On a server of the cluster, checks the file merged into the running config, and shows what
+    /// `flip reload` would change. Without --config, takes the file of the daemon that runs here, if
+    /// one does. Exit code: 0 valid, 1 warnings with --strict, 2 errors, or a reload would refuse the
+    /// file.
     Check(CheckArgs),
     /// Simulates faults in the cluster of a config and measures the outages.
     ///
     /// Runs the daemon's logic in virtual time, and changes nothing on this host. For each item and
     /// kind of fault, prints the worst and the median time without a holder and with two holders, and
     /// the number of moves. `touched` counts the runs in which the fault affected the item; the other
-    /// columns are about those runs.
+    /// columns are about those runs. It takes the same config as `flip check`.
     ///
     /// Exit code: 0 done, 1 a guarantee of the config was violated, 2 errors in the config.
     Simulate(SimulateArgs),
@@ -406,6 +408,8 @@ pub struct SimulateArgs {
     /// Prints JSON.
     #[arg(long)]
     pub json: bool,
+    #[command(flatten)]
+    pub state: StateArgs,
 }
 
 #[derive(Debug, Args)]
@@ -593,12 +597,12 @@ pub struct AnnounceArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum HookCommand {
-    /// Runs one hook on this host, outside any cluster, and shows its log, result and time.
+    /// Runs one hook on this host, outside any cluster, and shows its log, programs, result and time.
     ///
     /// This is not a dry run: ip_up adds the address to the interface, without a lifetime, and
-    /// requires the privileges to do so. A script has Lua's limits, but not the unit's sandbox. `check`
-    /// runs the check function of a script, or the `checks` of the config if the handlers are native.
-    /// Exit code: 0 success, 1 the hook failed, 2 it could not run.
+    /// requires the privileges to do so. It takes the same config as `flip check`. `check` runs the
+    /// check function of a script, or the `checks` of the config if the handlers are native. Exit
+    /// code: 0 success, 1 the hook failed, 2 it could not run.
     Run(HookRunArgs),
 }
 
@@ -619,6 +623,8 @@ pub struct HookRunArgs {
     /// Writes such a file from the real answers, without secrets.
     #[arg(long, value_name = "FILE", conflicts_with = "answers")]
     pub record: Option<PathBuf>,
+    #[command(flatten)]
+    pub state: StateArgs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

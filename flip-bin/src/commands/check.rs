@@ -1,6 +1,6 @@
 //! `flip check`: validates a config without starting anything.
 //!
-//! 1. The parser finds the errors in the file itself.
+//! 1. The parser finds the errors in the config as it would run ([`EffectiveConfig`]).
 //! 2. `names` resolves the host names.
 //! 3. [`host`] finds the problems that depend on this host. This is skipped if this host is not one
 //!    of the servers (`elsewhere`).
@@ -18,77 +18,79 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
-use flip_core::catalog::Catalog;
 use flip_core::config::{ConfigProblem, EDITION, IsolationPolicy, Severity, edition_changes};
 use flip_core::placement::overloaded_server;
-use flip_runtime::internal::LOADED_FILE;
-use flip_systems::flip::files::ConfigBundle;
+use flip_systems::flip::files::{ConfigBundle, UnlistedHost};
 
-use crate::cli::{CheckArgs, ConfigArgs};
+use crate::cli::CheckArgs;
 use crate::commands::output::{exit_with, pluralize};
-use crate::config::{self, ConfigLoadError};
-use crate::paths::DaemonPaths;
+use crate::config::{self, ConfigLoadError, EffectiveConfig};
 use crate::shared::outcome::Outcome;
 use names::NameReport;
 
 /// Runs `flip check`. Exit code: 0 valid, 1 warnings with `--strict`, 2 errors or a file that a
 /// reload would refuse.
 pub fn run(args: &CheckArgs) -> Outcome {
-    let install_path = args.place.as_ref().unwrap_or(&args.config.config);
-    let (mut bundle, resolved_lines) = match inspect(&args.config, install_path) {
-        Ok(inspected) => inspected,
+    let place = args.place.as_ref().unwrap_or(&args.config.config);
+    let mut config = match read(args, place) {
+        Ok(config) => config,
         Err(ConfigLoadError(text)) => return exit_with(2, &text),
     };
-    if bundle.warnings.iter().any(|problem| problem.severity == Severity::Error) {
-        config::print_problems(&bundle.warnings);
+    let resolved_lines = match inspect(config.running_mut(), place) {
+        Ok(lines) => lines,
+        Err(ConfigLoadError(text)) => return exit_with(2, &text),
+    };
+
+    let mut problems = config.running().warnings.clone();
+    if problems.iter().any(|problem| problem.severity == Severity::Error) {
+        config::print_problems(&problems);
         return Ok(ExitCode::from(2));
     }
 
-    let stored = stored_catalog(args, &bundle);
     if let Some(release) = &args.downgrade_to {
-        if !bundle.warnings.is_empty() {
-            config::print_problems(&bundle.warnings);
-        }
-        return downgrade::run(release, &bundle, stored.as_ref());
+        config::print_problems(&problems);
+        return downgrade::run(release, &config.file, config.stored.as_ref());
     }
 
-    let mut effect = reload::effect(&bundle, stored.as_ref(), &args.state);
+    let mut effect = reload::effect(&config.file, config.stored.as_ref(), &args.state);
     if let Ok(effect) = &mut effect {
-        bundle.warnings.append(&mut effect.warnings);
+        problems.append(&mut effect.warnings);
     }
-    if !bundle.warnings.is_empty() {
-        config::print_problems(&bundle.warnings);
-    }
+    config::print_problems(&problems);
 
     let effect = match effect {
         Ok(effect) => effect,
         Err(refusal) => return exit_with(2, &refusal),
     };
-    print_summary(args, &bundle, &resolved_lines)?;
+    print_summary(args, &config, problems.len(), &resolved_lines)?;
 
-    if bundle.joining.is_none()
+    if config.file.joining.is_none()
         && let Some(summary) = effect.summary
     {
         writeln!(io::stdout(), "{summary}")?;
     }
 
-    let has_failed = args.strict && !bundle.warnings.is_empty();
+    let has_failed = args.strict && !problems.is_empty();
     Ok(ExitCode::from(u8::from(has_failed)))
 }
 
-/// Reads a config, and adds its problems on this host to its warnings. Also returns a line about
-/// each host name that it has resolved.
-pub(super) fn inspect(
-    args: &ConfigArgs,
-    install_path: &Path,
-) -> Result<(ConfigBundle, Vec<String>), ConfigLoadError> {
-    let mut bundle = config::read_as_if_at(args, install_path)?;
+fn read(args: &CheckArgs, place: &Path) -> Result<EffectiveConfig, ConfigLoadError> {
+    // An older release refuses a file that relies on the running config.
+    if args.downgrade_to.is_some() && args.config.config.is_file() {
+        config::read_alone(&args.config, place)?;
+    }
+    EffectiveConfig::read(&args.config, place, &args.state, UnlistedHost::ReadAsFirstServer)
+}
 
-    let names =
-        names::resolve_hosts(&mut bundle).map_err(|error| ConfigLoadError(format!("error: {error}")))?;
+/// Adds the problems that a config has on this host to its warnings. Returns a line about each host
+/// name that it has resolved.
+pub(super) fn inspect(bundle: &mut ConfigBundle, place: &Path) -> Result<Vec<String>, ConfigLoadError> {
+    config::add_network_warnings(bundle);
+
+    let names = names::resolve_hosts(bundle).map_err(|error| ConfigLoadError(format!("error: {error}")))?;
     let NameReport { resolved_lines, mut problems } = names;
     if !bundle.elsewhere {
-        let config_dir = install_path.parent().unwrap_or(Path::new(""));
+        let config_dir = place.parent().unwrap_or(Path::new(""));
         problems.splice(..0, host::problems(&bundle.config, &bundle.scripts, config_dir));
     }
 
@@ -99,29 +101,21 @@ pub(super) fn inspect(
         bundle.warnings.push(problem);
     }
     bundle.warnings.extend(bundle.script_errors());
-    Ok((bundle, resolved_lines))
-}
-
-/// Returns the catalog of this host's server, if this user may read its state dir.
-fn stored_catalog(args: &CheckArgs, bundle: &ConfigBundle) -> Option<Catalog> {
-    if bundle.elsewhere {
-        return None;
-    }
-
-    let paths = DaemonPaths::new(&args.state, &bundle.config.my().id).ok()?;
-    let mut catalog = config::stored_catalog(&paths.server_dir)?;
-    // A reload applies only what has changed since the file that was merged last, so add that file.
-    let loaded = std::fs::read(paths.server_dir.join(LOADED_FILE)).unwrap_or_default();
-    catalog.restore_loaded_file(&loaded, &bundle.local);
-    Some(catalog)
+    Ok(resolved_lines)
 }
 
 /// Describes a config that has no errors.
-fn print_summary(args: &CheckArgs, bundle: &ConfigBundle, resolved_lines: &[String]) -> io::Result<()> {
-    let ConfigBundle { config, warnings, scripts, files, .. } = bundle;
+fn print_summary(
+    args: &CheckArgs,
+    effective: &EffectiveConfig,
+    warnings: usize,
+    resolved_lines: &[String],
+) -> io::Result<()> {
+    let bundle = effective.running();
+    let ConfigBundle { config, scripts, files, .. } = bundle;
     let mut out = io::stdout();
     let file = args.config.config.display();
-    let verdict = if warnings.is_empty() { "fine".to_owned() } else { pluralize(warnings.len(), "warning") };
+    let verdict = if warnings == 0 { "fine".to_owned() } else { pluralize(warnings, "warning") };
     let me = config.my();
 
     if bundle.joining.is_some() {
@@ -149,6 +143,9 @@ fn print_summary(args: &CheckArgs, bundle: &ConfigBundle, resolved_lines: &[Stri
         if script_count == 0 { String::new() } else { format!(", {}", pluralize(script_count, "script")) },
     )?;
 
+    if !bundle.elsewhere {
+        writeln!(out, "checked the file {}", effective.basis)?;
+    }
     for line in resolved_lines {
         writeln!(out, "{line}")?;
     }
@@ -156,8 +153,8 @@ fn print_summary(args: &CheckArgs, bundle: &ConfigBundle, resolved_lines: &[Stri
     print_advice(bundle)?;
 
     if bundle.elsewhere {
-        let hint = "this host is not one of the configured servers, so its interfaces and programs were not \
-         checked; use --id to select a server";
+        let hint = "this host is not one of the configured servers, so the file was checked alone, and its \
+            interfaces and programs were not checked; use --id to select a server";
         writeln!(out, "{hint}")?;
     }
     Ok(())

@@ -7,6 +7,7 @@
 //! exit code is `EXIT_PENDING`.
 
 pub mod key_path;
+mod new_host;
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -57,8 +58,49 @@ pub fn item(command: ItemCommand) -> Outcome {
 }
 
 pub fn server(command: ServerCommand) -> Outcome {
+    let (new_id, is_replacement) = match &command {
+        ServerCommand::Add { server, .. } => (Some(server.clone()), false),
+        ServerCommand::Replace { server, .. } => (Some(server.clone()), true),
+        ServerCommand::Set(_) | ServerCommand::Remove { .. } => (None, false),
+    };
     let (edits, args) = server_edits(command);
-    submit_typed_edits(&ApiClient::from_args(&args.daemon)?, &args, edits)
+    let client = ApiClient::from_args(&args.daemon)?;
+
+    if let Some(id) = new_id.as_ref().filter(|_| is_replacement) {
+        refuse_running_server(&client, id)?;
+    }
+    let code = if edits.is_empty() { ExitCode::SUCCESS } else { submit_typed_edits(&client, &args, edits)? };
+
+    let is_in_effect = [ExitCode::SUCCESS, EXIT_PENDING.into()].contains(&code);
+    // The sites of a federation are clusters, and join in another way.
+    let Some(id) = new_id.filter(|_| is_in_effect && !args.json && !args.daemon.global) else {
+        return Ok(code);
+    };
+    match new_host::print_steps(&client, &args.daemon, &id) {
+        // The exit code of `add` is that of its edit.
+        Err(Failure { error, .. }) if !is_replacement => {
+            let remedy = format!("`flip server replace {id}` tries again");
+            let _ =
+                writeln!(io::stderr(), "warning: cannot print the commands for {id}: {error:#}; {remedy}");
+            Ok(code)
+        }
+        printed => printed.map(|_| code),
+    }
+}
+
+/// Two daemons with one id would fight for its items.
+fn refuse_running_server(client: &ApiClient, id: &str) -> Result<(), Failure> {
+    let status: Status = client.get("/v1/status")?;
+    let Some(member) = status.members.iter().find(|member| member.id == id) else {
+        let ids: Vec<_> = status.members.iter().map(|member| member.id.as_str()).collect();
+        return Err(anyhow!("there is no server {id}; the servers are {}", ids.join(", ")).into());
+    };
+
+    if member.state.is_up() {
+        let remedy = "run `systemctl disable --now flip` there, and this command on another server";
+        return Err(anyhow!("{id} is still running: {remedy}").into());
+    }
+    Ok(())
 }
 
 pub fn leave(args: &EditArgs) -> Outcome {
@@ -68,8 +110,40 @@ pub fn leave(args: &EditArgs) -> Outcome {
 }
 
 pub fn system(command: SystemCommand) -> Outcome {
+    let members = match &command {
+        SystemCommand::Add { name, on, .. } if !on.is_empty() => Some((name.clone(), on.clone())),
+        _ => None,
+    };
     let (edit, args) = system_edit(command);
-    submit_typed_edits(&ApiClient::from_args(&args.daemon)?, &args, vec![edit])
+    let client = ApiClient::from_args(&args.daemon)?;
+
+    let mut edits = vec![edit];
+    if let Some((system, servers)) = members {
+        let running = match client.get::<Listing>("/v1/catalog") {
+            Ok(listing) => listing,
+            Err(error) => return report_refusal(&args, error),
+        };
+        edits.extend(servers.into_iter().map(|id| add_system_to_server(&running, id, &system)));
+    }
+    submit_typed_edits(&client, &args, edits)
+}
+
+/// Returns the edit that adds a system to those of a server. The daemon refuses an unknown server.
+fn add_system_to_server(running: &Listing, id: String, system: &str) -> Edit {
+    let server = running.servers.iter().find(|server| server.id == id);
+    let entry = server.map_or(&Value::Null, |server| &server.entry.value);
+    // The key has an older name, and may have a single system instead of a list.
+    let key = if entry.get("system").is_some() { "system" } else { "systems" };
+    let mut systems = match &entry[key] {
+        Value::Null => Vec::new(),
+        Value::Array(list) => list.clone(),
+        single => vec![single.clone()],
+    };
+
+    if !systems.iter().any(|name| name == system) {
+        systems.push(system.into());
+    }
+    Edit::ChangeServer { id, change: Map::from_iter([(key.to_owned(), systems.into())]) }
 }
 
 /// Returns the edit for a command line. The item name is not resolved yet, and the system is empty
@@ -91,11 +165,8 @@ pub fn item_edit(command: ItemCommand) -> (Edit, EditArgs) {
 /// Returns the edits that a command line asks for.
 pub fn server_edits(command: ServerCommand) -> (Vec<Edit>, EditArgs) {
     match command {
-        ServerCommand::Add { server, address: HostPortArg(ip, port), systems, priority, settings, edit } => {
-            let mut value = Map::from_iter([("ip".to_owned(), Value::from(ip))]);
-            if let Some(port) = port {
-                value.insert("port".to_owned(), port.into());
-            }
+        ServerCommand::Add { server, address, systems, priority, settings, edit } => {
+            let mut value = address_keys(address);
             if !systems.is_empty() {
                 value.insert("systems".to_owned(), systems.into());
             }
@@ -104,6 +175,11 @@ pub fn server_edits(command: ServerCommand) -> (Vec<Edit>, EditArgs) {
             }
             value.extend(settings_to_change(settings));
             (vec![Edit::SetServer { id: server, value, new: true }], edit)
+        }
+        ServerCommand::Replace { server, address, edit } => {
+            let change =
+                address.map(|address| Edit::ChangeServer { id: server, change: address_keys(address) });
+            (Vec::from_iter(change), edit)
         }
         ServerCommand::Set(SetArgs { name, settings, edit }) => {
             (vec![Edit::ChangeServer { id: name, change: settings_to_change(settings) }], edit)
@@ -114,10 +190,16 @@ pub fn server_edits(command: ServerCommand) -> (Vec<Edit>, EditArgs) {
     }
 }
 
+fn address_keys(HostPortArg(ip, port): HostPortArg) -> Map<String, Value> {
+    let mut keys = Map::from_iter([("ip".to_owned(), Value::from(ip))]);
+    keys.extend(port.map(|port| ("port".to_owned(), port.into())));
+    keys
+}
+
 /// Returns the edit that a command line asks for.
 pub fn system_edit(command: SystemCommand) -> (Edit, EditArgs) {
     match command {
-        SystemCommand::Add { name, handler, settings, edit } => {
+        SystemCommand::Add { name, handler, settings, edit, .. } => {
             let mut value = handler.as_deref().map(handler_keys).unwrap_or_default();
             value.extend(settings_to_change(settings));
             (Edit::SetSystem { name, value, new: true }, edit)

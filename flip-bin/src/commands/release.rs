@@ -19,7 +19,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use flip_core::catalog;
 use flip_core::config::{OnExit, ReleaseMechanism};
-use flip_systems::flip::files::ConfigBundle;
+use flip_systems::flip::files::{ConfigBundle, stored_catalog};
 use flip_systems::ip;
 use rustix::fs::{FlockOperation, flock};
 
@@ -127,7 +127,8 @@ fn remove_addresses(args: &ReleaseArgs, bundle: Option<&ConfigBundle>) -> Outcom
 /// host may have taken its addresses, so removing them cannot wait until the config is corrected.
 fn read_config(args: &ReleaseArgs) -> Option<ConfigBundle> {
     let file = args.config.as_ref()?;
-    let bundle = config::read_for_this_server(&ConfigArgs { config: file.clone(), id: args.id.clone() }).ok();
+    let config_args = ConfigArgs { config: file.clone(), id: args.id.clone() };
+    let bundle = config::read_for_this_server(&config_args, &args.state).ok();
     if bundle.is_none() {
         let file = file.display();
         let text = format!(
@@ -142,7 +143,7 @@ fn read_config(args: &ReleaseArgs) -> Option<ConfigBundle> {
 /// Returns whether the daemon leaves all addresses up when it exits. A command may have changed
 /// `on_exit`, so this also reads the catalog in `dir`.
 fn keeps_addresses_on_exit(bundle: &ConfigBundle, dir: &Path) -> bool {
-    let stored = config::stored_catalog(dir);
+    let stored = stored_catalog(dir, &bundle.local);
     let startup =
         stored.and_then(|stored| catalog::load_at_start(&bundle.file, &bundle.local, Some(stored)).ok());
     let config = startup.as_ref().map_or(&bundle.config, |startup| &startup.config);

@@ -5,95 +5,81 @@
 //! the file lists no servers and only says how to join a cluster. `elsewhere` is true if this host
 //! is none of the servers, and then nothing is checked against the host.
 
+mod effective;
 mod host_warnings;
 
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use flip_core::catalog::{Catalog, disk};
 use flip_core::config::ConfigProblem;
 use flip_systems::Registry;
-use flip_systems::flip::files::{self, ConfigBundle, ReadError};
+use flip_systems::flip::files::{self, ConfigBundle, ConfigFiles, ReadError, UnlistedHost};
 
-use crate::cli::ConfigArgs;
-use crate::import;
+use crate::cli::{ConfigArgs, StateArgs};
+use crate::{import, paths};
+pub use effective::{EffectiveConfig, drop_outdated_warnings};
 use host_warnings::{interface_warnings, reachability_warnings};
 
 /// Why the config could not be loaded, formatted for printing.
 pub struct ConfigLoadError(pub String);
 
-/// Reads the config, which may be one for joining. It is an error if this host is not one of its
-/// servers.
-pub fn read_for_this_server(args: &ConfigArgs) -> Result<ConfigBundle, ConfigLoadError> {
-    let id = args.id.as_deref();
-    let on_any_host = false;
-    let read =
-        files::read_with(&args.config, id, &Registry::default(), on_any_host, import::read_config_text);
-    with_interface_warnings(&args.config, read)
+/// Reads the file of this host's daemon, which may be one for joining. It is an error if this host
+/// is not one of its servers.
+pub fn read_for_this_server(args: &ConfigArgs, state: &StateArgs) -> Result<ConfigBundle, ConfigLoadError> {
+    let mut files = open(args, &args.config, UnlistedHost::ReadAsItself)?;
+    if let Some(dir) = server_dir(&files, state) {
+        files.set_server_dir(dir);
+    }
+
+    let mut bundle = read(&files)?;
+    add_interface_warnings(&mut bundle);
+    Ok(bundle)
 }
 
-/// Like [`read_for_this_server`], but also works on a host that is none of the servers. Its
-/// interfaces do not matter then.
-pub fn read_on_any_host(args: &ConfigArgs) -> Result<ConfigBundle, ConfigLoadError> {
-    read_as_if_at(args, &args.config)
+/// Reads a file alone, also on a host that is none of its servers.
+pub fn read_alone(args: &ConfigArgs, place: &Path) -> Result<ConfigBundle, ConfigLoadError> {
+    read(&open(args, place, UnlistedHost::ReadAsFirstServer)?)
 }
 
-/// Like [`read_on_any_host`], for a file that will be installed at `place`.
-pub fn read_as_if_at(args: &ConfigArgs, place: &Path) -> Result<ConfigBundle, ConfigLoadError> {
-    let id = args.id.as_deref();
-    let read = files::inspect_copy(&args.config, place, id, &Registry::default(), import::read_config_text);
-    let mut bundle = with_interface_warnings(&args.config, read)?;
+/// Opens a file that is, or will be, installed at `place`.
+fn open(args: &ConfigArgs, place: &Path, unlisted: UnlistedHost) -> Result<ConfigFiles, ConfigLoadError> {
+    let (path, id) = (&args.config, args.id.as_deref());
+    let opened = files::open(path, place, id, &Registry::default(), unlisted, import::read_config_text);
+
+    opened.map_err(|error| {
+        let is_missing = matches!(path.try_exists(), Ok(false));
+        let help =
+            if is_missing { "\nhelp: `flip init` writes a first config; see `flip init --help`" } else { "" };
+        ConfigLoadError(format!("error: {error}{help}"))
+    })
+}
+
+fn read(files: &ConfigFiles) -> Result<ConfigBundle, ConfigLoadError> {
+    files.read().map_err(|error| match error {
+        ReadError::File(why) => ConfigLoadError(format!("error: {why}")),
+        ReadError::Config(problems) => ConfigLoadError(format_problems(&problems)),
+    })
+}
+
+/// Returns the folder in the state dir that belongs to the server of a config.
+fn server_dir(files: &ConfigFiles, state: &StateArgs) -> Option<PathBuf> {
+    Some(paths::server_dir(&paths::state_dir(state).ok()?, &files.server_id()?))
+}
+
+/// Warns of interfaces that this host lacks, and of servers that it cannot reach.
+pub fn add_network_warnings(bundle: &mut ConfigBundle) {
+    add_interface_warnings(bundle);
     if !bundle.elsewhere {
         let file = bundle.files.file();
         bundle.warnings.extend(reachability_warnings(&bundle.files.source(&file), &bundle.config));
     }
-    Ok(bundle)
 }
 
-/// Reads the config of a whole cluster.
-pub fn read_cluster_config(args: &ConfigArgs) -> Result<ConfigBundle, ConfigLoadError> {
-    require_cluster_config(args, read_for_this_server(args)?)
-}
-
-/// Rejects the config of a joining server, which does not list the cluster's servers.
-pub fn require_cluster_config(
-    args: &ConfigArgs,
-    bundle: ConfigBundle,
-) -> Result<ConfigBundle, ConfigLoadError> {
-    if bundle.joining.is_some() {
-        return Err(ConfigLoadError(format!(
-            "error: {} is a config for joining a cluster (it has `bind` but no `servers`); \
-             expected a config with `servers`",
-            args.config.display()
-        )));
-    }
-    Ok(bundle)
-}
-
-/// Reads the catalog in a server's directory. This takes no lock, so it also works while the daemon
-/// runs.
-pub fn stored_catalog(server_dir: &Path) -> Option<Catalog> {
-    let bytes = std::fs::read(server_dir.join("catalog")).ok()?;
-    disk::read(&bytes).ok().map(|(catalog, _)| catalog)
-}
-
-fn with_interface_warnings(
-    path: &Path,
-    read: Result<ConfigBundle, ReadError>,
-) -> Result<ConfigBundle, ConfigLoadError> {
-    let mut bundle = read.map_err(|error| match error {
-        ReadError::File(why) if matches!(path.try_exists(), Ok(false)) => ConfigLoadError(format!(
-            "error: {why}\nhelp: `flip init` writes a first config; see `flip init --help`"
-        )),
-        ReadError::File(why) => ConfigLoadError(format!("error: {why}")),
-        ReadError::Config(problems) => ConfigLoadError(format_problems(&problems)),
-    })?;
-
+fn add_interface_warnings(bundle: &mut ConfigBundle) {
     if !bundle.elsewhere {
         let file = bundle.files.file();
         bundle.warnings.extend(interface_warnings(&bundle.files.source(&file), &bundle.config));
     }
-    Ok(bundle)
 }
 
 fn format_problems(problems: &[ConfigProblem]) -> String {
@@ -102,6 +88,13 @@ fn format_problems(problems: &[ConfigProblem]) -> String {
 
 /// Prints problems to standard error, with an empty line between them.
 pub fn print_problems(problems: &[ConfigProblem]) {
+    if !problems.is_empty() {
+        // Ignore a closed standard error.
+        let _ = writeln!(std::io::stderr(), "{}", format_problems(problems));
+    }
+}
+
+fn print_note(text: &str) {
     // Ignore a closed standard error.
-    let _ = writeln!(std::io::stderr(), "{}", format_problems(problems));
+    let _ = writeln!(std::io::stderr(), "note: {text}");
 }

@@ -54,7 +54,7 @@ use flip_systems::lua::{Engine, Plugins};
 use tokio::sync::watch;
 use tracing_appender::non_blocking::WorkerGuard;
 
-use crate::cli::{ConfigArgs, DaemonArgs, LogFormat};
+use crate::cli::{ConfigArgs, DaemonArgs, LogFormat, StateArgs};
 use crate::config::{self, ConfigLoadError};
 use crate::log;
 use crate::paths::{self, DaemonPaths};
@@ -87,9 +87,12 @@ pub fn run(config_file: PathBuf, args: DaemonArgs) -> Outcome {
     let discovery = etcd_discovery::discover(&config_file, &args)?;
     let config_file = discovery.as_ref().map_or(config_file, |discovery| discovery.config.clone());
     let config_args = ConfigArgs { config: config_file, id: args.id.clone() };
-    let Some(mut bundle) = read_config(&config_args) else { return Ok(ExitCode::from(EXIT_INVALID_CONFIG)) };
+    let Some(mut bundle) = read_config(&config_args, &args.state) else {
+        return Ok(ExitCode::from(EXIT_INVALID_CONFIG));
+    };
 
     let paths = DaemonPaths::new(&args.state, &bundle.config.my().id)?;
+    config::drop_outdated_warnings(&mut bundle, &paths.server_dir);
     // Read the address now, because `enter_cluster` may replace the file's config by the cluster's.
     let file_address = bundle.config.my().addr;
     // A signal that ends the wait here, or the wait for an address below, is a normal stop.
@@ -123,10 +126,10 @@ pub fn run(config_file: PathBuf, args: DaemonArgs) -> Outcome {
 
 /// Reads the config. Early in a boot the host may not have its name yet, and then this waits for
 /// the name. Returns `None` for an invalid config, after logging its errors.
-fn read_config(args: &ConfigArgs) -> Option<ConfigBundle> {
+fn read_config(args: &ConfigArgs, state: &StateArgs) -> Option<ConfigBundle> {
     let mut is_waiting = false;
     loop {
-        let ConfigLoadError(errors) = match config::read_for_this_server(args) {
+        let ConfigLoadError(errors) = match config::read_for_this_server(args, state) {
             Ok(bundle) => return Some(bundle),
             Err(error) => error,
         };
@@ -149,7 +152,7 @@ fn read_config(args: &ConfigArgs) -> Option<ConfigBundle> {
 fn lacks_only_host_name(args: &ConfigArgs) -> bool {
     let uname = rustix::system::uname();
     PLACEHOLDER_HOST_NAMES.iter().any(|name| uname.nodename().to_bytes() == name.as_bytes())
-        && config::read_on_any_host(args).is_ok_and(|bundle| bundle.elsewhere)
+        && config::read_alone(args, &args.config).is_ok_and(|bundle| bundle.elsewhere)
 }
 
 /// A daemon that has locked its state dir and dropped its privileges, and whose node can start.

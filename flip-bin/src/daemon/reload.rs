@@ -226,7 +226,7 @@ impl ConfigReloader {
 
         // If this fails, the node reads the file itself, and words the refusal.
         let (local, text) = (self.local.clone().with_scripts(reloaded.known.clone()), reloaded.text.clone());
-        let parse = move || local.read(&ConfigSource { file: "the config file", text: &text }).ok();
+        let parse = move || local.read_for_merge(&ConfigSource { file: "the config file", text: &text });
         let parsed_file = off_loop(parse).await?.map(Arc::new);
         let merges = parsed_file.as_ref().is_none_or(|parsed| parsed.1.merges_file());
 

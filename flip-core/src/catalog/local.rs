@@ -82,8 +82,8 @@ pub fn open(
     split(text, &loaded.my().id, loaded.key.clone(), scripts)
 }
 
-/// Separates the local settings of a valid file from its file layer. The layer is empty if the
-/// server joins.
+/// Separates the local settings of a well-formed file from its file layer. The layer is empty if
+/// the server joins.
 fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<ResolvedScript>) -> (FileLayer, LocalSettings) {
     let mut local = LocalSettings::alone(id, key).with_scripts(scripts);
     let Some(Value::Object(mut root)) = config::to_json(text) else { return (FileLayer::default(), local) };
@@ -154,6 +154,21 @@ impl LocalSettings {
 
         let (file, local) = split(source.text, &self.id, self.key.clone(), self.scripts.clone());
         Ok((file, self.succeeded_by(local)))
+    }
+
+    /// Like [`LocalSettings::read`], but also accepts a file that is merged, and valid only
+    /// together with the cluster's config. The merge then has to check it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn read_for_merge(&self, source: &ConfigSource<'_>) -> Option<(FileLayer, Self)> {
+        match self.read(source) {
+            Ok(read) => Some(read),
+            Err(problems) if ConfigProblem::are_all_mismatches(&problems) => {
+                let (file, local) = split(source.text, &self.id, self.key.clone(), self.scripts.clone());
+                (local.merges && !file.is_empty()).then(|| (file, self.succeeded_by(local)))
+            }
+            Err(_) => None,
+        }
     }
 
     /// Returns the settings of a reloaded file, with those of these settings that describe the

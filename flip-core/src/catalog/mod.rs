@@ -45,6 +45,7 @@ pub mod homes;
 mod list;
 mod local;
 mod merge;
+pub(crate) mod merged_file;
 mod patches;
 mod plain_items;
 mod records;

@@ -294,11 +294,20 @@ pub fn is_removed_from_cluster(file: &FileLayer, local: &LocalSettings, stored: 
 /// All errors of the merged config, each with its entry.
 #[doc(hidden)]
 pub fn check_file(file: &FileLayer, local: &LocalSettings, stored: &Catalog) -> Result<(), InvalidCatalog> {
-    if local.merges || !replaces_file(file, stored) {
-        return Ok(());
+    if local.merges { Ok(()) } else { replace_in_copy(file, local, stored).map(drop) }
+}
+
+/// Returns the catalog after a file with `"reload": "replace"`, or one for joining, was loaded.
+pub(super) fn replace_in_copy(
+    file: &FileLayer,
+    local: &LocalSettings,
+    stored: &Catalog,
+) -> Result<Catalog, InvalidCatalog> {
+    let mut catalog = stored.clone();
+    if replaces_file(file, stored) {
+        replace_file_layer(&mut catalog, file, local)?;
     }
-    replace_file_layer(&mut stored.clone(), file, local)?;
-    Ok(())
+    Ok(catalog)
 }
 
 #[cfg(test)]

@@ -227,13 +227,20 @@ impl Catalog {
     /// file without that key does. The stored list would not do: it is often flip's own
     /// bookkeeping, and lacks the promised votes, so a file with it would take these away.
     pub(super) fn requested_voters(&self) -> Option<Vec<String>> {
-        let mut voters = self.listed_voters()?;
-        let mut others = self.server_ids();
-        others.retain(|id| !voters.contains(id));
-        voters.extend(others.extract_if(.., |id| self.promises_vote(id)));
+        let voters = self.expected_voters()?;
+        let has_default_vote = |id: &String| voters.contains(id) || self.has_spare_vote_note(id);
 
-        let is_default = !self.file_lists_voters() && others.iter().all(|id| self.has_spare_vote_note(id));
+        let is_default = !self.file_lists_voters() && self.server_ids().iter().all(has_default_vote);
         (!is_default).then_some(voters)
+    }
+
+    /// Returns the servers that vote once all of them run; none if no list says so.
+    pub(super) fn expected_voters(&self) -> Option<Vec<String>> {
+        let mut voters = self.listed_voters()?;
+        let mut promised = self.server_ids();
+        promised.retain(|id| !voters.contains(id) && self.promises_vote(id));
+        voters.append(&mut promised);
+        Some(voters)
     }
 
     fn cluster_settings(&self) -> Map<String, Value> {

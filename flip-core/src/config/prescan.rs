@@ -21,6 +21,23 @@ pub fn key_file_path(source: &ConfigSource) -> Option<String> {
     node.value.as_string_lit().map(|path| path.value.clone().into_owned())
 }
 
+/// Returns the id of the server that the key `id` or the host name selects. `None` if there is no
+/// such server.
+#[doc(hidden)]
+#[must_use]
+pub fn selected_server_id(source: &ConfigSource, host_name: &str) -> Option<String> {
+    let root = parse_if_small_enough(source)?;
+    let root = JsonNode::root(&root);
+    if let Some(id) = root.child("id") {
+        return id.value.as_string_lit().map(|id| id.value.clone().into_owned());
+    }
+
+    let label = resolve::first_label(host_name);
+    // A file for joining has no list to choose from.
+    let Some(servers) = root.child("servers") else { return Some(label.to_owned()) };
+    [host_name, label].into_iter().find(|id| servers.child(id).is_some()).map(str::to_owned)
+}
+
 /// Returns the first server's id if neither `id` nor the host name selects a server, so that the
 /// config can be checked on any host. `None` if a server is selected, or if there are no servers.
 #[must_use]
@@ -30,9 +47,7 @@ pub fn fallback_server_id(source: &ConfigSource, host_name: &str) -> Option<Stri
     let Value::Object(servers) = root.child("servers")?.value else { return None };
     let first = servers.properties.first()?.name.as_str();
 
-    let mut ids = servers.properties.iter().map(|server| server.name.as_str());
-    let is_selected =
-        root.child("id").is_some() || ids.any(|id| id == host_name || id == resolve::first_label(host_name));
+    let is_selected = root.child("id").is_some() || selected_server_id(source, host_name).is_some();
     if is_selected { None } else { Some(first.to_owned()) }
 }
 

@@ -45,9 +45,28 @@ pub struct ConfigProblem {
     /// True for a warning about a name that refers to nothing, such as that of a removed server. A
     /// config with such a warning is valid, but the cluster refuses an edit that would add one.
     pub(crate) is_dangling_reference: bool,
+    /// True if each value is valid by itself, and they only do not fit together.
+    pub(crate) is_mismatch: bool,
 }
 
 impl ConfigProblem {
+    /// Returns the name that refers to nothing, if the problem is such a warning.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn dangling_name(&self) -> Option<String> {
+        let marked: String = self.excerpt.chars().skip(self.caret).take(self.width).collect();
+        let name = marked.strip_prefix('"')?.strip_suffix('"')?;
+        self.is_dangling_reference.then(|| name.to_owned())
+    }
+
+    /// Returns whether the rest of the cluster's config may resolve all errors of a file, as a third
+    /// voter does for a `drop` item in the file of a pair.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn are_all_mismatches(problems: &[Self]) -> bool {
+        problems.iter().all(|problem| problem.severity != Severity::Error || problem.is_mismatch)
+    }
+
     /// Returns a problem that something outside this crate found with the value at a key path of
     /// the file, such as an interface that does not exist: `&["cluster", "system", "ip", "config",
     /// "interface"]`. If the file has only a part of the path, the location is that of the last key
@@ -116,6 +135,8 @@ pub(super) struct Problems<'a> {
     pub text: SourceText<'a>,
     /// The edition of the file. It is kept here because every reader gets this struct.
     pub edition: Edition,
+    /// True once the single values have been read, and are checked against each other.
+    pub finds_mismatches: bool,
     errors: ProblemList,
     warnings: ProblemList,
 }
@@ -136,6 +157,7 @@ impl<'a> Problems<'a> {
         Self {
             text,
             edition: Edition::default(),
+            finds_mismatches: false,
             errors: ProblemList::default(),
             warnings: ProblemList::default(),
         }
@@ -194,11 +216,14 @@ impl<'a> Problems<'a> {
         }
 
         let problem = self.text.problem(severity, at, message, help);
+        let problem = ConfigProblem { is_mismatch: self.finds_mismatches, ..problem };
         // An error is listed only once, although some objects are read twice: by their `settings!`
         // rows, and as plain JSON for hooks.
-        let entry = (at.span.start, problem);
-        if severity == Severity::Warning || !problems.list.contains(&entry) {
-            problems.list.push(entry);
+        let is_same = |(offset, listed): &(usize, ConfigProblem)| {
+            (*offset, &listed.path, &listed.message) == (at.span.start, &problem.path, &problem.message)
+        };
+        if severity == Severity::Warning || !problems.list.iter().any(is_same) {
+            problems.list.push((at.span.start, problem));
         }
     }
 

@@ -150,6 +150,7 @@ impl<'a> SourceText<'a> {
             caret: chars_before - skipped + ellipsis,
             width: marked.count().min(shown_from_caret).max(1),
             is_dangling_reference: false,
+            is_mismatch: false,
         }
     }
 

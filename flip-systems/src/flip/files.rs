@@ -9,6 +9,7 @@
 //! embedding program has registered in Rust, so its name in a config is not that of a script.
 
 mod load;
+mod merged;
 mod reload;
 mod scripts;
 mod secrets;
@@ -25,6 +26,8 @@ use flip_core::config::{
 use flip_runtime::internal::source_address;
 use serde_json::{Map, Value};
 
+#[doc(hidden)]
+pub use self::merged::{MergeError, stored_catalog};
 pub use self::reload::ConfigReload;
 use self::scripts::misnamed_script;
 pub use crate::aliases::flip_files::*;
@@ -122,16 +125,29 @@ pub struct ConfigFiles {
     /// The directory against which relative paths in the config are resolved.
     dir: PathBuf,
     reader: ConfigReader,
-    /// True if the reader converted the file from another format.
-    is_converted: bool,
     text: String,
+    origin: TextOrigin,
     id: Option<String>,
+    /// True if this host is none of the servers, and `id` is that of the first one.
+    is_elsewhere: bool,
+    /// The server's folder in the state dir, if the file may rely on the config stored there.
+    server_dir: Option<PathBuf>,
     host_name: String,
     script_names: ScriptNames,
     /// The names of the program's own handlers.
     native_handlers: Vec<String>,
     /// The cluster's key from the first time that the config was read.
     key: Option<ClusterKey>,
+}
+
+/// How the text of a config relates to its file.
+#[derive(Clone, Copy)]
+enum TextOrigin {
+    File,
+    /// The reader has converted the file from another format.
+    Converted,
+    /// It is the cluster's config with the changes of the file.
+    Merged,
 }
 
 /// Leaves out the text, which may contain the cluster's key.
@@ -146,8 +162,12 @@ impl ConfigFiles {
     #[must_use]
     pub fn file(&self) -> String {
         let path = self.path.display();
-        // Line numbers in messages refer to the converted text.
-        if self.is_converted { format!("{path}, as converted by `flip import`") } else { path.to_string() }
+        // Line numbers in messages refer to the text, and not to the file.
+        match self.origin {
+            TextOrigin::File => path.to_string(),
+            TextOrigin::Converted => format!("{path}, as converted by `flip import`"),
+            TextOrigin::Merged => format!("{path}, merged into the running config"),
+        }
     }
 
     /// Returns the text as it was read, for messages that point into it; `file` comes from
@@ -184,7 +204,7 @@ impl ConfigFiles {
 /// # Errors
 /// When a file cannot be read, or the config cannot be used.
 pub fn read(path: &Path, id: Option<&str>, registry: &Registry) -> Result<ConfigBundle, ReadError> {
-    read_config(path, path, id, registry, UnlistedHost::ReadAsItself, read_text)
+    open(path, path, id, registry, UnlistedHost::ReadAsItself, read_text)?.read()
 }
 
 /// Like [`read`], for programs that only show the config and may run on a host that is none of its
@@ -193,7 +213,7 @@ pub fn read(path: &Path, id: Option<&str>, registry: &Registry) -> Result<Config
 /// # Errors
 /// As [`read`].
 pub fn inspect(path: &Path, id: Option<&str>, registry: &Registry) -> Result<ConfigBundle, ReadError> {
-    read_config(path, path, id, registry, UnlistedHost::ReadAsFirstServer, read_text)
+    open(path, path, id, registry, UnlistedHost::ReadAsFirstServer, read_text)?.read()
 }
 
 /// Like [`read`], and with `anywhere` like [`inspect`], for a file that `reader` turns into a
@@ -209,7 +229,7 @@ pub fn read_with(
     reader: ConfigReader,
 ) -> Result<ConfigBundle, ReadError> {
     let unlisted = if anywhere { UnlistedHost::ReadAsFirstServer } else { UnlistedHost::ReadAsItself };
-    read_config(path, path, id, registry, unlisted, reader)
+    open(path, path, id, registry, unlisted, reader)?.read()
 }
 
 /// Like [`read_with`] with `anywhere`, for a copy of a file that will be installed at `place`: its
@@ -224,7 +244,7 @@ pub fn inspect_copy(
     registry: &Registry,
     reader: ConfigReader,
 ) -> Result<ConfigBundle, ReadError> {
-    read_config(path, place, id, registry, UnlistedHost::ReadAsFirstServer, reader)
+    open(path, place, id, registry, UnlistedHost::ReadAsFirstServer, reader)?.read()
 }
 
 /// Returns the name of this host.
@@ -234,23 +254,26 @@ pub fn host_name() -> String {
 }
 
 /// How to read a config on a host that is none of its servers.
+#[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum UnlistedHost {
+pub enum UnlistedHost {
     /// For a daemon, which needs an identity of its own.
     ReadAsItself,
     /// For a program that only shows the config.
     ReadAsFirstServer,
 }
 
-/// Reads the config at `path`, and resolves its relative paths as if it were at `install_path`.
-fn read_config(
+/// Reads the text of the config at `path`, whose relative paths will be resolved as if it were at
+/// `install_path`.
+#[doc(hidden)]
+pub fn open(
     path: &Path,
     install_path: &Path,
     id: Option<&str>,
     registry: &Registry,
     unlisted: UnlistedHost,
     reader: ConfigReader,
-) -> Result<ConfigBundle, ReadError> {
+) -> Result<ConfigFiles, ReadError> {
     let text = reader(path).map_err(ReadError::File)?;
     // Scripts that other users may change are refused, but the owner of the config may change them.
     trust::trust_owner_of(path);
@@ -263,7 +286,7 @@ fn read_config(
         id.map(str::to_owned).or_else(|| config::find_local_server(&source, &host_name, is_local_address));
     let needs_fallback = own_id.is_none() && unlisted == UnlistedHost::ReadAsFirstServer;
     let fallback_id = if needs_fallback { config::fallback_server_id(&source, &host_name) } else { None };
-    let elsewhere = fallback_id.is_some();
+    let is_elsewhere = fallback_id.is_some();
     let server_id = own_id.or(fallback_id);
 
     // The reader has converted the file if its result differs from the file's plain text. Only a
@@ -272,20 +295,20 @@ fn read_config(
 
     let text = text_for_server(text, server_id.as_deref(), &host_name).map_err(ReadError::File)?;
     let native_handlers: Vec<_> = registry.known().map(str::to_owned).collect();
-    let files = ConfigFiles {
+    Ok(ConfigFiles {
         path: path.to_owned(),
         dir: install_path.parent().unwrap_or(Path::new("")).to_owned(),
         reader,
-        is_converted,
+        origin: if is_converted { TextOrigin::Converted } else { TextOrigin::File },
         id: server_id,
+        is_elsewhere,
+        server_dir: None,
         host_name,
         script_names: script_names(&text, &native_handlers),
         native_handlers,
         text,
         key: None,
-    };
-
-    Ok(ConfigBundle { elsewhere, ..files.load_with_key_file()? })
+    })
 }
 
 /// Returns the text of a config as the server `id` reads it. That is `text` itself, unless the

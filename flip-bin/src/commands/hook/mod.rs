@@ -22,7 +22,7 @@ use flip_core::id::{CheckRef, ItemRef};
 use flip_core::io::CheckCall;
 use flip_core::{Change, HookAction, HookCall, Lifetime, PostCall};
 use flip_systems::check::Checks;
-use flip_systems::flip::files::ConfigBundle;
+use flip_systems::flip::files::{ConfigBundle, UnlistedHost};
 use flip_systems::internal::{Systems, UnitSandbox};
 use flip_systems::lua::limits::MAX_RECORDING_BYTES;
 use flip_systems::lua::recording::Recording;
@@ -35,7 +35,7 @@ use flip_systems::system::{Context, OpenError};
 
 use crate::cli::{HookArg, HookRunArgs};
 use crate::commands::output::exit_with;
-use crate::config::{self, ConfigLoadError};
+use crate::config::{self, ConfigLoadError, EffectiveConfig};
 use crate::shared::outcome::Outcome;
 use sandbox::TransientSandbox;
 use standalone::{StandaloneHost, StdoutLog};
@@ -45,14 +45,13 @@ const EXIT_NOT_RUN: u8 = 2;
 
 /// Runs `flip hook run`. Exit code: 0 success, 1 the hook failed, 2 it could not run.
 pub fn run(args: &HookRunArgs) -> Outcome {
-    let bundle = match config::read_cluster_config(&args.config) {
+    let path = &args.config.config;
+    let read = EffectiveConfig::read(&args.config, path, &args.state, UnlistedHost::ReadAsItself);
+    let bundle = match read.and_then(EffectiveConfig::into_cluster_config) {
         Ok(read) => read,
         Err(ConfigLoadError(text)) => return cannot_run(&text),
     };
-    let errors = bundle.script_errors();
-    if !errors.is_empty() {
-        config::print_problems(&errors);
-    }
+    config::print_problems(&bundle.script_errors());
 
     let ConfigBundle { config, scripts, .. } = bundle;
     let config = Arc::new(config);

@@ -1,13 +1,14 @@
-//! Finds the interface and the witness for `flip init` in this host's network.
+//! Finds the interface, the address and the witness for `flip init` in this host's network.
 
 use std::fmt::Write as _;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use flip_core::config::{Config, Interface, IpItemAddress};
 use flip_systems::internal::interfaces;
+use flip_systems::internal::udp::is_local_address;
 use flip_systems::internal::witness::Witness;
 
 use crate::cli::WitnessArg;
@@ -52,6 +53,20 @@ pub(super) fn find_interfaces(config: &Config) -> Result<String> {
         }
     }
     Ok(lines)
+}
+
+/// Returns the address of this host that a server's IP address or host name means. A command that
+/// is typed on the wrong host fails here.
+pub(super) fn own_address(host: &str) -> Result<IpAddr> {
+    let resolved = (host, 0).to_socket_addrs().with_context(|| format!("cannot resolve {host}"))?;
+    let own = resolved.map(|addr| addr.ip()).filter(|ip| is_local_address(*ip));
+
+    // Debian resolves a host's own name to 127.0.1.1, at which no other server reaches it.
+    let is_name = host.parse::<IpAddr>().is_err();
+    let mut usable = own.filter(|ip| !is_name || !ip.is_loopback());
+    usable.next().with_context(|| {
+        format!("{host} is no address of this host, so nothing was written. Type this on the new server")
+    })
 }
 
 /// The witness of two servers, and what it means for the operator.

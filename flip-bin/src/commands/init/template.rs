@@ -1,14 +1,20 @@
 //! The text of the first config. It depends on the arguments alone, and not on the host.
 
+use std::net::IpAddr;
+
 use flip_core::config::{AUTO, EDITION};
 use serde_json::{Value, json};
 
 use super::KEY_FILE;
-use crate::cli::{CheckArg, InitArgs, WitnessArg};
+use super::script::SCRIPTS_DIR;
+use crate::cli::{CheckArg, InitArgs, KeyValueArg, ScriptArg, WitnessArg};
 use crate::shared::commented_json::{CommentedEntry, CommentedJson, write_comment, write_value};
 
 /// With the default of 5 s, a dead service would keep its address for up to 15 s.
 const CHECK_INTERVAL_MS: u64 = 1000;
+
+/// The item of a script's system.
+pub(super) const FIRST_ITEM: &str = "example";
 
 /// Returns the config. `witness` is set for a cluster of two servers.
 pub(super) fn config(args: &InitArgs, witness: Option<WitnessArg>) -> String {
@@ -26,23 +32,52 @@ pub(super) fn config(args: &InitArgs, witness: Option<WitnessArg>) -> String {
     }
 
     let why = "A server finds its entry by its host name, or else by its address. One without `systems` only votes.";
-    top.push(commented("servers", servers(args), why));
-    let systems = CommentedJson::Object(vec![CommentedEntry::new("ip", system(args))]);
-    top.push(CommentedEntry::new(
-        "cluster",
-        CommentedJson::Object(vec![CommentedEntry::new("system", systems)]),
-    ));
+    let systems = systems(args);
+    top.push(commented("servers", servers(args, &systems), why));
+    let systems = CommentedEntry::new("system", CommentedJson::Object(systems));
+    top.push(CommentedEntry::new("cluster", CommentedJson::Object(vec![systems])));
 
-    let mut text = String::new();
     let header = "The config of flip, the same on every server. After an edit on any of them, run `flip check` \
         and `flip reload` there. `man flip` has all keys.";
+    render(header, top)
+}
+
+/// Returns the config of a server that joins a running cluster.
+pub(super) fn join_config(args: &InitArgs, id: &str, bind: IpAddr) -> String {
+    let mut top = vec![
+        plain("id", json!(id), "The name of this server."),
+        plain("key_file", json!(KEY_FILE), "The key that encrypts the cluster's traffic, beside this file."),
+        plain("bind", json!(bind), "The address at which the others reach this server."),
+        plain("join", json!(args.join), "Members of the cluster. Any of them lets this server in."),
+    ];
+    if !args.systems.is_empty() {
+        let why = "Used only if the cluster does not know this server. `flip server set` changes them.";
+        top.push(plain("systems", json!(args.systems), why));
+    }
+
+    let interface = args.interface.as_ref().map(|name| ("interface", json!(name)));
+    let settings = args.settings.iter().map(|KeyValueArg(key, value)| (key.as_str(), value.clone()));
+    for (key, value) in interface.into_iter().chain(settings) {
+        top.retain(|entry| entry.key != key);
+        top.push(CommentedEntry::new(key, CommentedJson::Plain(value)));
+    }
+
+    let header = "This server gets the config from its cluster. `flip export` prints that config, and commands \
+        such as `flip item add` change it.";
+    render(header, top)
+}
+
+fn render(header: &str, top: Vec<CommentedEntry>) -> String {
+    let mut text = String::new();
     write_comment(&mut text, 0, header);
     write_value(&mut text, 0, &CommentedJson::Object(top));
     text + "\n"
 }
 
-fn servers(args: &InitArgs) -> CommentedJson {
-    let holders = args.servers.iter().map(|server| (server, json!({ "ip": server.host, "systems": ["ip"] })));
+fn servers(args: &InitArgs, systems: &[CommentedEntry]) -> CommentedJson {
+    let systems: Vec<_> = systems.iter().map(|system| &system.key).collect();
+    let holders = args.holders();
+    let holders = holders.iter().map(|server| (server, json!({ "ip": server.host, "systems": systems })));
     let arbiters = args.arbiters.iter().map(|server| (server, json!({ "ip": server.host })));
 
     let entries = holders.chain(arbiters);
@@ -50,18 +85,43 @@ fn servers(args: &InitArgs) -> CommentedJson {
     CommentedJson::Object(entries.collect())
 }
 
-fn system(args: &InitArgs) -> CommentedJson {
+fn systems(args: &InitArgs) -> Vec<CommentedEntry> {
+    let addresses = (!args.addresses.is_empty()).then(|| CommentedEntry::new("ip", address_system(args)));
+    let script =
+        args.script.as_ref().map(|script| CommentedEntry::new(&script.name, script_system(args, script)));
+    addresses.into_iter().chain(script).collect()
+}
+
+fn script_system(args: &InitArgs, script: &ScriptArg) -> CommentedJson {
+    let name = &script.name;
+    let mut keys = vec![
+        plain("alive", json!(name), &format!("The script {SCRIPTS_DIR}/{name}.lua starts an item,")),
+        plain("down", json!(name), "and stops it."),
+        plain("data", json!([FIRST_ITEM]), "The items. Each runs on one server."),
+        plain(
+            "isolated",
+            json!("keep"),
+            "A server that is cut off keeps its items, and in a planned move the next one starts first. If an \
+             item must never run twice, choose \"drop\", which needs three servers.",
+        ),
+    ];
+    if !args.checks.is_empty() {
+        keys.push(plain(
+            "checks",
+            checks(args),
+            "A server that fails a check gives its items to one that passes.",
+        ));
+    }
+    CommentedJson::Object(keys)
+}
+
+fn address_system(args: &InitArgs) -> CommentedJson {
     let interface = args.interface.as_deref().unwrap_or(AUTO);
-    let (checks, about_checks) = match &args.check {
-        Some(check) => (
-            json!([check_keys(check)]),
-            "A server that fails a check gives its addresses to one that passes.",
-        ),
-        None => (
-            json!([]),
-            "Without checks, an address moves only if its server or its link fails. For a web server, add \
-             { \"type\": \"http\", \"url\": \"http://127.0.0.1/\", \"interval\": 1000 }.",
-        ),
+    let about_checks = if args.checks.is_empty() {
+        "Without checks, an address moves only if its server or its link fails. For a web server, add \
+         { \"type\": \"http\", \"url\": \"http://127.0.0.1/\", \"interval\": 1000 }."
+    } else {
+        "A server that fails a check gives its addresses to one that passes."
     };
 
     CommentedJson::Object(vec![
@@ -71,7 +131,7 @@ fn system(args: &InitArgs) -> CommentedJson {
             json!({ "interface": interface }),
             "With \"auto\", each server uses its interface in the network of the address.",
         ),
-        plain("checks", checks, about_checks),
+        plain("checks", checks(args), about_checks),
         plain(
             "isolated",
             json!("keep"),
@@ -79,6 +139,10 @@ fn system(args: &InitArgs) -> CommentedJson {
              database, and needs three servers.",
         ),
     ])
+}
+
+fn checks(args: &InitArgs) -> Value {
+    args.checks.iter().map(check_keys).collect()
 }
 
 fn check_keys(check: &CheckArg) -> Value {

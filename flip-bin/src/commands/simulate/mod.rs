@@ -8,10 +8,11 @@ use std::process::ExitCode;
 
 use flip_core::internal::ServerFile;
 use flip_core::sim;
+use flip_systems::flip::files::UnlistedHost;
 
 use crate::cli::SimulateArgs;
 use crate::commands::output::{exit_with, print_line};
-use crate::config::{self, ConfigLoadError};
+use crate::config::{ConfigLoadError, EffectiveConfig};
 use crate::shared::outcome::{Failure, Outcome};
 
 use results::SimulationResults;
@@ -19,8 +20,9 @@ use results::SimulationResults;
 const BAR_WIDTH: u64 = 30;
 
 pub fn run(args: &SimulateArgs) -> Outcome {
-    let read = config::read_on_any_host(&args.config);
-    let file = match read.and_then(|read| config::require_cluster_config(&args.config, read)) {
+    let path = &args.config.config;
+    let read = EffectiveConfig::read(&args.config, path, &args.state, UnlistedHost::ReadAsFirstServer);
+    let file = match read.and_then(EffectiveConfig::into_cluster_config) {
         Ok(bundle) => ServerFile {
             config: bundle.config,
             layer: bundle.file,

@@ -1,4 +1,4 @@
-//! `flip init`, in a temporary folder. `host::install` runs it on real machines.
+//! `flip init`, in a temporary folder. The tests of `manual` run it on real machines.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -84,10 +84,23 @@ fn a_mistake_is_named_and_leaves_nothing_behind() {
         ("one=198.51.100.1 --address 198.51.100.50 --check nginx", "tcp:443"),
         ("one=198.51.100.1 --address 198.51.100.50 --witness 198.51.100.254", "only for two servers"),
         ("one=198.51.100.1 --address 198.51.100.50 --key-file missing", "cannot read the key"),
+        ("--script no.such.lua", "such as job.lua"),
+        ("four=127.0.0.1 --join 127.0.0.2", "needs the cluster's key"),
     ] {
         init(dir.path(), arguments).fails().warns(expected);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "{arguments}");
     }
+}
+
+#[test]
+fn a_file_for_joining_is_written_only_on_its_host() {
+    let dir = tempfile::tempdir().unwrap();
+    run(dir.path(), "keygen --out etc/key").ok();
+
+    init(dir.path(), "four=198.51.100.4 --join 198.51.100.1").exits(1).warns("no address of this host");
+    init(dir.path(), "four=127.0.0.1 --join 127.0.0.2 --set colour=red").exits(1).warns("colour");
+    init(dir.path(), "four=127.0.0.1 --join 127.0.0.2 --set cluster_id=office").ok();
+    assert!(read(dir.path(), "cluster.json").contains(r#""cluster_id": "office""#));
 }
 
 #[test]
@@ -96,4 +109,52 @@ fn a_missing_config_points_to_init() {
     for arguments in ["check --config cluster.json", "--config cluster.json --state-dir state"] {
         run(dir.path(), arguments).exits(2).warns("`flip init`");
     }
+}
+
+#[test]
+fn a_script_gets_three_servers_on_loopback() {
+    let dir = tempfile::tempdir().unwrap();
+    let printed = run(dir.path(), "init --script job.lua").ok().stdout;
+
+    let hook = printed.lines().find_map(|line| line.strip_prefix("  flip hook ")).expect(&printed);
+    run(dir.path(), &format!("hook {hook} --state-dir state")).ok().prints("a starts example");
+    run(dir.path(), "check --strict --config cluster.json --id b --state-dir state").ok().prints("3 voters");
+}
+
+#[test]
+fn a_script_of_the_user_is_copied_and_replaces_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let script = "return { alive = print, down = print }";
+    fs::write(dir.path().join("job.lua"), script).unwrap();
+    let arguments = format!("{THREE} --interface lo --script job.lua --check tcp:80 --check tcp:443");
+
+    init(dir.path(), &arguments).ok().prints("copy etc/scripts/job.lua to the same path");
+    assert_eq!(read(dir.path(), "scripts/job.lua"), script);
+    assert_eq!(read(dir.path(), "cluster.json").matches("\"port\"").count(), 4, "two checks in two systems");
+
+    fs::remove_file(dir.path().join("etc/cluster.json")).unwrap();
+    fs::write(dir.path().join("job.lua"), "return {}").unwrap();
+    init(dir.path(), &arguments).exits(1).warns("is another script");
+    assert_eq!(read(dir.path(), "scripts/job.lua"), script);
+}
+
+#[test]
+fn a_program_that_a_script_ignores_is_shown() {
+    let dir = tempfile::tempdir().unwrap();
+    let script = r#"
+        local function sh(line) flip.exec("sh", { "-c", line }) end
+        return {
+          alive = function() sh("true") sh("echo broken >&2; exit 3") end,
+          down = function() sh("false") sh("true") end,
+        }"#;
+    fs::write(dir.path().join("job.lua"), script).unwrap();
+    run(dir.path(), "init --script job.lua").ok();
+    let hook = |name| {
+        run(dir.path(), &format!("hook run -c cluster.json --id a --state-dir state job {name} example"))
+    };
+
+    let alive =
+        hook("alive").ok().warns("sh -c true: exit code 0").warns("exit 3: exit code 3\n      broken");
+    alive.prints("`alive` succeeded, but its last program failed: sh exited with 3: broken");
+    assert!(!hook("down").ok().warns("sh -c false: exit code 1").stdout.contains("last program"));
 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use flip_core::status::Status;
-use flip_tests::local::{Local, free_port, name};
+use flip_tests::local::{KEY, Local, free_port, name};
 use serde_json::{Map, Value, json};
 
 use crate::support::run::Daemons;
@@ -225,4 +225,109 @@ fn after_going_back_a_file_removes_an_item_that_a_merged_file_has_added() {
         }
         servers.await_items(&[items, &["z"]].concat());
     }
+}
+
+#[test]
+#[ignore = "system"]
+fn commands_judge_the_file_merged_into_the_running_config() {
+    let servers = Servers::start(2028);
+    let checks = r#"checks=[{"type": "exec", "command": "/bin/true"}]"#;
+    servers.flip(0, &["item", "add", "items", "y"], 0);
+    servers.flip(0, &["item", "set", "items", "y", checks], 0);
+
+    let merged = "merged into the running config";
+    servers.local.flip(1, &["check"]).ok().prints("2 items").prints(merged);
+    servers.local.flip(1, &["hook", "run", "items", "check", "y"]).ok().warns(merged);
+    servers
+        .local
+        .flip(1, &["simulate", "--seeds", "1", "--faults", "kill"])
+        .ok()
+        .prints("items/y")
+        .warns(merged);
+
+    // A draft is of this cluster if it has its key.
+    let draft = servers.dir.path().join("draft");
+    let check_draft = |file: &Value| {
+        std::fs::write(&draft, file.to_string()).unwrap();
+        servers.local.flip(1, &["check", "--config", draft.to_str().unwrap()]).ok()
+    };
+    let mut file = servers.first.clone();
+    check_draft(&file).prints("2 items").prints(merged);
+    file["key"] = json!("ab".repeat(32));
+    check_draft(&file).prints("1 item").prints("alone, because its key");
+}
+
+#[test]
+#[ignore = "system"]
+fn a_file_may_name_a_system_that_a_command_has_added_but_a_typo_is_still_shown() {
+    let mut servers = Servers::start(2028);
+    servers.flip(0, &["system", "add", "more", "--handler", "memory"], 0);
+    servers.first["servers"][name(1)]["systems"] = json!(["items", "more", "less"]);
+    servers.put(1, &["x"]);
+
+    for _ in ["before the reload", "after it"] {
+        let warnings = servers.local.flip(1, &["check"]).ok().stderr;
+        let about_systems: Vec<_> = warnings.lines().filter(|line| line.contains(".systems[")).collect();
+        assert!(matches!(about_systems[..], [line] if line.contains("systems[2]")), "{warnings}");
+        servers.flip(1, &["reload"], 0);
+    }
+}
+
+#[test]
+#[ignore = "system"]
+fn the_file_of_a_pair_may_rely_on_a_third_voter_that_has_joined() {
+    let extra = Map::from_iter([("edition".to_owned(), json!(2028)), ("quorum".to_owned(), json!(1))]);
+    let mut local = healthy(2, 0, &["x"], extra);
+    let mut file: Value = serde_json::from_slice(&std::fs::read(local.config()).unwrap()).unwrap();
+    file["cluster"]["system"]["items"]["isolated"] = json!("drop");
+    std::fs::write(local.config(), file.to_string()).unwrap();
+    local.flip(0, &["check"]).exits(2).warns("requires a majority");
+    local.flip(0, &["reload"]).exits(1).warns("requires a majority");
+
+    let seed = format!("127.0.0.1:{}", file["servers"]["a"]["port"]);
+    let third = json!({"id": "c", "key": KEY, "bind": "127.0.0.1", "port": free_port(), "join": seed});
+    let third_file = local.config().with_file_name("third.json");
+    std::fs::write(&third_file, third.to_string()).unwrap();
+    local.start_with(2, &third_file, &[]).unwrap();
+    local.until_all(3, TIMEOUT, |status| status.healthy() && status.quorum == 2);
+
+    local.flip(0, &["check"]).ok().prints("3 voters, quorum 2");
+    local.flip(0, &["reload"]).ok();
+    local.flip(0, &["check", "--downgrade-to", "0.1.2"]).exits(2).warns("requires a majority");
+
+    local.kill(1).unwrap();
+    local.start(1).unwrap();
+    local.until_all(3, TIMEOUT, |status| status.healthy() && status.items[0].isolated == "drop");
+}
+
+#[test]
+#[ignore = "system"]
+fn a_new_host_gets_the_local_keys_that_it_needs_and_no_outdated_key() {
+    let extra = json!({"edition": 2028, "cluster_id": "office", "lua_memory": 32});
+    let local = healthy(3, 0, &["x"], extra.as_object().unwrap().clone());
+
+    let added = local.flip(0, &["server", "add", "d", "127.0.0.1:9", "--systems", "items"]).ok();
+    let added = added.prints("--set port=9").prints("cluster_id=\"office\"").prints("--set lua_memory=32");
+    added.prints(&format!("echo {KEY} | sudo flip init d=127.0.0.1 --join 127.0.0.1:"));
+    local.flip(0, &["server", "replace", &name(1)]).exits(1).warns("is still running");
+    local.flip(0, &["server", "replace", "e"]).exits(1).warns("there is no server e");
+
+    // The cluster gets another key, and the file does not.
+    let ids = || {
+        local
+            .flip(0, &["status", "--json"])
+            .json::<Status>()
+            .keys
+            .into_iter()
+            .map(|key| key.id)
+            .collect::<Vec<_>>()
+    };
+    let old = ids().remove(0);
+    local.flip(0, &["key", "add", "generate"]).ok();
+    let new = ids().into_iter().find(|id| *id != old).unwrap();
+    local.flip(0, &["key", "use", &new]).ok();
+    local.flip(0, &["key", "remove", &old]).ok();
+
+    let replaced = local.flip(0, &["server", "replace", "d"]).ok().prints("copy the cluster's current key");
+    assert!(!replaced.stdout.contains(KEY), "{}", replaced.stdout);
 }

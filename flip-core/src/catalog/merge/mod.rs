@@ -53,6 +53,7 @@ pub(super) use self::entries::hash_of_entries;
 use self::entries::{Entries, EntryChange, FileEdit, KeyPath};
 pub(crate) use self::loaded::LoadedFile;
 pub use self::preview::MergePreview;
+pub(super) use self::preview::merge_into_copy;
 pub(crate) use self::preview::{describe_differences, describe_effect};
 use self::selection::Selection;
 use super::change::CatalogTransaction;

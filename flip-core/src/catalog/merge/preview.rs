@@ -36,19 +36,30 @@ impl MergePreview {
         stored: &Catalog,
         scope: MergeScope,
     ) -> Result<Self, FileRefusal> {
-        let mut catalog = stored.clone();
-        // The merge compares `file` with the previous file, which the catalog has stored. The copy
-        // gets that previous file as this server reads it with its `local` settings.
-        catalog.set_file_tentatively(stored.file().localized(local));
-        let plan = MergePlan::new(&catalog, file, &local.id, scope)?;
-
-        let stamp = catalog.next_stamp(ShortId::of(&local.id).0);
-        let changes = plan.apply(&mut catalog, &mut CatalogTransaction::default(), stamp)?;
+        let (catalog, changes) = merge_into_copy(file, local, stored, scope)?;
         let config =
             compose::config(&catalog, local).map_err(|invalid| FileRefusal::Conflict(invalid.to_string()))?;
 
         Ok(Self { changes, differences: catalog.differences_from(file, &local.id), config })
     }
+}
+
+/// Returns the catalog after a merge, which may be invalid, and the changes in it.
+pub(in crate::catalog) fn merge_into_copy(
+    file: &FileLayer,
+    local: &LocalSettings,
+    stored: &Catalog,
+    scope: MergeScope,
+) -> Result<(Catalog, EntryChanges), FileRefusal> {
+    let mut catalog = stored.clone();
+    // The merge compares `file` with the previous file, which the catalog has stored. The copy
+    // gets that previous file as this server reads it with its `local` settings.
+    catalog.set_file_tentatively(stored.file().localized(local));
+    let plan = MergePlan::new(&catalog, file, &local.id, scope)?;
+
+    let stamp = catalog.next_stamp(ShortId::of(&local.id).0);
+    let changes = plan.apply(&mut catalog, &mut CatalogTransaction::default(), stamp)?;
+    Ok((catalog, changes))
 }
 
 /// The effect of a reload, as the end of a sentence that begins with `flip reload`. More lines may

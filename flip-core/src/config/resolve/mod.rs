@@ -67,6 +67,7 @@ pub(super) fn resolve(
 
     // First the checks. Each of them adds its errors to `problems`.
     let me = find_own_server(parsed, overrides, problems);
+    problems.finds_mismatches = true;
     let shorts = ShortId::of_all(parsed.server_ids());
     let memberships = find_memberships(parsed, problems);
     let voters = find_voters(parsed, &shorts, problems);

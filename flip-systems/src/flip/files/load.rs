@@ -15,9 +15,22 @@ use super::secrets::{KeyFile, exposed_secret_warning};
 use super::{ConfigBundle, ConfigFiles, ReadError};
 use crate::lua::{Scripts, script};
 
+impl ConfigBundle {
+    /// Warns of settings that the scripts do not know.
+    pub(super) fn add_script_warnings(&mut self) {
+        #[cfg(feature = "lua")]
+        {
+            let file = self.files.file();
+            let source = self.files.source(&file);
+            self.warnings.extend(crate::lua::settings::warnings(&source, &self.config, &self.scripts));
+        }
+    }
+}
+
 impl ConfigFiles {
     /// Loads the config for the first time, with the key file that it names.
-    pub(super) fn load_with_key_file(&self) -> Result<ConfigBundle, ReadError> {
+    #[doc(hidden)]
+    pub fn read(&self) -> Result<ConfigBundle, ReadError> {
         let file = self.file();
         let source = self.source(&file);
         let key_file = match config::key_file_path(&source) {
@@ -33,17 +46,18 @@ impl ConfigFiles {
         if let Some(warning) = key_file.and_then(|key_file| key_file.warning(&source)) {
             bundle.warnings.push(warning);
         }
-        if let Some(warning) = exposed_secret_warning(&self.path, &source) {
-            bundle.warnings.push(warning);
-        }
-        #[cfg(feature = "lua")]
-        bundle.warnings.extend(crate::lua::settings::warnings(&source, &bundle.config, &bundle.scripts));
+        bundle.warnings.extend(exposed_secret_warning(&self.path, &source));
+        bundle.add_script_warnings();
         Ok(bundle)
     }
 
     /// Compiles the scripts, and parses the config with them. `key_file` is the content of that
     /// file.
     pub(super) fn load(&self, key_file: Option<&[u8]>) -> Result<ConfigBundle, Vec<ConfigProblem>> {
+        self.load_alone(key_file).or_else(|problems| self.load_with_stored_config(key_file, problems))
+    }
+
+    pub(super) fn load_alone(&self, key_file: Option<&[u8]>) -> Result<ConfigBundle, Vec<ConfigProblem>> {
         let mut scripts = Scripts::for_config_in(&self.dir);
         let lookups = self.load_scripts(&mut scripts);
         // The parser knows only flip's own handlers and scripts. So each native handler is
@@ -88,9 +102,7 @@ impl ConfigFiles {
             files: self.clone(),
             joining,
             members,
-            // `read_config` sets this later, if it reads the config for inspection on a host that
-            // is none of the config's servers.
-            elsewhere: false,
+            elsewhere: self.is_elsewhere,
         })
     }
 

@@ -48,6 +48,7 @@ impl Sites {
             let data = [vec![format!("{}/24", vip(at)).into()], items.to_vec()].concat();
             systems.insert("ip".to_owned(), json!({ "data": data }));
             let config = json!({
+                "edition": flip_core::config::EDITION,
                 "key": format!("{at}7").repeat(32),
                 "profile": "fast",
                 "servers": hosts.iter().map(server).collect::<Map<_, _>>(),

@@ -1,6 +1,6 @@
 //! The command line of the real binary.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use flip_core::event::ItemState;
@@ -74,18 +74,25 @@ fn the_original_config_is_valid_and_names_the_missing_interface() {
 
 #[test]
 fn the_other_examples_are_valid_too() {
-    for (name, id) in [("three-servers", "a"), ("never-two", "db1"), ("two-servers", "a"), ("vip", "web1")] {
+    for (name, id) in [("lua", "a"), ("vip", "web1")] {
         run(&["check", "--config", &example(name), "--id", id]).ok();
     }
 }
 
+/// Writes the config of `flip init` for servers that this host is none of, and returns its path.
+fn first_config(dir: &Path) -> String {
+    let file = dir.join("cluster.json").display().to_string();
+    let servers = ["a=203.0.113.1,b=203.0.113.2", "--arbiter", "c=203.0.113.3"];
+    run(&[&["init", "--config", &file, "--address", "203.0.113.9", "--interface", "lo"], &servers[..]]
+        .concat())
+    .ok();
+    file
+}
+
 #[test]
 fn a_config_is_checked_on_any_host() {
-    // A server is also known by its address, and this host may have those of the example.
     let dir = tempfile::tempdir().unwrap();
-    let file = dir.path().join("cluster.json").display().to_string();
-    let example = std::fs::read_to_string(example("three-servers")).unwrap();
-    std::fs::write(&file, example.replace("192.0.2.", "203.0.113.")).unwrap();
+    let file = first_config(dir.path());
     let out = run(&["check", "--config", &file]).ok().prints("3 servers").prints("use --id to select");
     assert!(!out.stderr.contains("is not on this host"), "{}", out.stderr);
     // A daemon has to be one of the servers.
@@ -110,11 +117,15 @@ fn interfaces_of_items_are_looked_for_on_this_host() {
 
 #[test]
 fn never_two_holders_takes_more_than_half_of_the_votes() {
-    let file = std::fs::read_to_string(example("two-servers")).unwrap();
-    check(&file.replace("\"192.0.2.10/24\"", r#"{"ip": "192.0.2.10", "isolated": "drop"}"#), &[])
+    let pair = r#"{
+        "quorum": 1,
+        "servers": {"a": {"ip": "192.0.2.1", "systems": ["ip"]}, "b": {"ip": "192.0.2.2", "systems": ["ip"]}},
+        "cluster": {"system": {"ip": {"data": [{"ip": "192.0.2.10@lo", "isolated": "drop"}]}}},
+    }"#;
+    check(pair, &[])
         .exits(2)
-        .warns("cluster.json:8:15 (key quorum)")
-        .warns("cluster.system.ip.data[0].isolated on line 23 is \"drop\"")
+        .warns("cluster.json:2:19 (key quorum)")
+        .warns("cluster.system.ip.data[0].isolated on line 4 is \"drop\"")
         .warns("as an arbiter");
 }
 
@@ -344,7 +355,8 @@ fn a_simulation_reports_no_harm_that_is_none() {
 #[test]
 #[ignore = "system"]
 fn a_config_can_be_simulated() {
-    let file = example("three-servers");
+    let dir = tempfile::tempdir().unwrap();
+    let file = first_config(dir.path());
     let args = ["simulate", "--config", &file, "--seeds", "2", "--faults", "power-off,leave", "--json"];
     let out = run(&args).ok();
     let report: serde_json::Value = out.json();

@@ -4,9 +4,10 @@
 //! The root is a layer over that of this host, so nothing remains that a machine installs or
 //! writes. If [`ROOT`] names a folder with a clean Debian, the layer is over that one.
 
-use std::io::{ErrorKind, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
@@ -19,13 +20,12 @@ use crate::until::until;
 /// `mmdebstrap --variant=minbase --include=systemd,iproute2,man-db bookworm FOLDER`
 pub const ROOT: &str = "FLIP_MACHINE_ROOT";
 
-/// Mounts the root, and becomes systemd. `$0` is the name of the host, `$1` the root below the
-/// layer, and `$2` the folder for `/shared`, if any.
+/// Mounts the root, and becomes systemd. `/mnt` is the disk, `$0` the name of the host, `$1` the
+/// root below the layer, and `$2` the folder for `/shared`, if any.
 const BOOT: &str = r#"
 set -e
 mount --make-rprivate /
-mount -t tmpfs -o mode=755 tmpfs /mnt
-mkdir /mnt/upper /mnt/work /mnt/root
+mkdir -p /mnt/upper /mnt/work /mnt/root
 mount -t overlay -o "lowerdir=$1,upperdir=/mnt/upper,workdir=/mnt/work" overlay /mnt/root
 cd /mnt/root
 mount -t proc proc proc
@@ -41,11 +41,12 @@ mount -t devpts -o newinstance,ptmxmode=0666 devpts dev/pts
 mount -t tmpfs tmpfs dev/shm
 ln -s pts/ptmx dev/ptmx
 ln -s /proc/self/fd dev/fd
-for folder in run tmp etc/systemd/system etc/flip var/lib/flip; do
-    mkdir -p $folder
-    mount -t tmpfs -o mode=755 tmpfs $folder
+mount -t tmpfs -o mode=755 tmpfs run
+mount -t tmpfs -o mode=1777 tmpfs tmp
+for folder in etc/systemd/system etc/flip var/lib/flip; do
+    mkdir -p $folder /mnt/own/$folder
+    mount --bind /mnt/own/$folder $folder
 done
-chmod 1777 tmp
 if [ -n "$2" ]; then
     mkdir -p shared
     mount --bind "$2" shared
@@ -53,7 +54,7 @@ fi
 hostname "$0"
 echo "$0" > etc/hostname
 # Without one this would be a first boot, which enables everything that is installed.
-tr -d - < /proc/sys/kernel/random/uuid > etc/machine-id
+[ -e /mnt/upper/etc/machine-id ] || tr -d - < /proc/sys/kernel/random/uuid > etc/machine-id
 mkdir -p old
 pivot_root . old
 umount -l old
@@ -70,6 +71,32 @@ pub struct Machine {
     process: Process,
     init: u32,
     _cgroup: Option<Cgroup>,
+    _disk: Disk,
+}
+
+/// What a machine writes. It is kept in memory for as long as a clone exists, so a machine can boot
+/// from it again. Unlike a real disk, it also keeps what was never synced.
+#[derive(Clone)]
+pub struct Disk {
+    /// Its mount namespace has the disk as `/mnt`.
+    keeper: Arc<Process>,
+}
+
+impl Disk {
+    /// Returns an empty disk.
+    ///
+    /// # Errors
+    /// When it cannot be mounted.
+    pub fn new(lab: &Lab) -> anyhow::Result<Self> {
+        let mut command = lab.command(Who::Bridge, "unshare")?;
+        let mount = "mount -t tmpfs -o mode=755 tmpfs /mnt && echo && exec sleep infinity";
+        command.args(["--mount", "sh", "-c", mount]).stdin(Stdio::null()).stdout(Stdio::piped());
+
+        let mut keeper = lab.spawn(command)?;
+        let mut said = keeper.child().stdout.take().context("it was asked for")?;
+        said.read_exact(&mut [0]).context("cannot mount a disk")?;
+        Ok(Self { keeper: Arc::new(keeper) })
+    }
 }
 
 /// The root of a machine's cgroups. Without it, units of one name on all machines are one cgroup.
@@ -105,20 +132,27 @@ impl Machine {
     /// # Errors
     /// When it does not start.
     pub fn boot(lab: &Lab, host: usize, name: &str) -> anyhow::Result<Self> {
-        Self::boot_sharing(lab, host, name, None)
+        Self::boot_from(lab, host, name, &Disk::new(lab)?, None)
     }
 
-    /// Like [`Machine::boot`], with a folder of this host as `/shared`.
+    /// Like [`Machine::boot`], from this disk, and with a folder of this host as `/shared`.
     ///
     /// # Errors
     /// When it does not start.
-    pub fn boot_sharing(lab: &Lab, host: usize, name: &str, shared: Option<&Path>) -> anyhow::Result<Self> {
+    pub fn boot_from(
+        lab: &Lab,
+        host: usize,
+        name: &str,
+        disk: &Disk,
+        shared: Option<&Path>,
+    ) -> anyhow::Result<Self> {
         let cgroup = Cgroup::create();
         let members = cgroup.as_ref().map_or("/dev/null".into(), |cgroup| cgroup.0.join("cgroup.procs"));
 
         let root = std::env::var(ROOT).unwrap_or_else(|_| "/".to_owned());
         let mut command = lab.command(Who::Host(host), "sh")?;
-        command.args(["-c", r#"echo $$ >"$0"; exec unshare "$@""#]).arg(members);
+        command.args(["-c", r#"echo $$ >"$0"; exec "$@""#]).arg(members);
+        command.args(["nsenter", "--mount", "--target", &disk.keeper.pid().to_string(), "unshare"]);
         command.args(["--mount", "--pid", "--uts", "--ipc", "--cgroup", "--fork", "--kill-child"]);
         command.args(["sh", "-c", BOOT, name, &root]).args(shared);
         command.stdin(Stdio::null()).stdout(Stdio::null());
@@ -134,7 +168,8 @@ impl Machine {
                 init.is_some()
             },
         );
-        let machine = Self { process, init: init.context("it has just been there")?, _cgroup: cgroup };
+        let init = init.context("it has just been there")?;
+        let machine = Self { process, init, _cgroup: cgroup, _disk: disk.clone() };
         let is_up = || {
             let state = machine.run("systemctl is-system-running").map(|out| text(&out));
             state.is_ok_and(|state| ["running", "degraded"].contains(&state.trim()))
@@ -198,8 +233,17 @@ impl Machine {
     ///
     /// # Errors
     /// When that takes too long.
-    pub fn shut_down(mut self) -> anyhow::Result<()> {
+    pub fn shut_down(self) -> anyhow::Result<()> {
         self.run("systemctl start --no-block --job-mode=replace-irreversibly exit.target")?;
+        self.wait_until_off()
+    }
+
+    /// Waits for the end of a shutdown. In its own namespace of processes, `reboot` only ends the
+    /// machine.
+    ///
+    /// # Errors
+    /// When that takes too long.
+    pub fn wait_until_off(mut self) -> anyhow::Result<()> {
         self.process.wait(LIMIT).map(drop)
     }
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::lab::{Lab, Who, host_ip, vip};
 use crate::local::{KEY, name};
-use crate::machine::Machine;
+use crate::machine::{Disk, Machine};
 use crate::postgres;
 
 /// The files in `examples/systemd`.
@@ -68,7 +68,8 @@ impl ServiceLab {
     /// # Errors
     /// When it does not boot.
     pub fn boot(&self, host: usize) -> anyhow::Result<Machine> {
-        let machine = Machine::boot_sharing(&self.lab, host, &name(host), Some(self.shared.path()))?;
+        let disk = Disk::new(&self.lab)?;
+        let machine = Machine::boot_from(&self.lab, host, &name(host), &disk, Some(self.shared.path()))?;
         machine.type_in(&format!(
             "set -e; cd /; mkdir -p /srv/db /shared/state-{host}; mount --bind /shared/state-{host} /var/lib/flip
              [ ! -e /shared/disk ] || exit 0

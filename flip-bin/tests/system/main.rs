@@ -9,5 +9,6 @@ mod compat;
 mod host;
 mod items;
 mod lab;
+mod manual;
 #[path = "../support/mod.rs"]
 mod support;

@@ -4,6 +4,6 @@ mod agents;
 mod ansible;
 mod context;
 mod init;
-mod install;
+pub mod install;
 mod privileges;
 mod service;

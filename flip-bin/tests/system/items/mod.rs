@@ -7,6 +7,5 @@ mod guard;
 mod observe;
 mod policies;
 mod run;
-mod run_page;
 mod shutdown;
 mod standby;

@@ -34,7 +34,8 @@ fn parts_for(paths: &[&str]) -> Vec<String> {
 #[test]
 fn a_change_calls_for_the_checks_of_its_paths() {
     assert_eq!(parts_for(&[]), [""; 0]);
-    assert_eq!(parts_for(&["docs/start.md", "flip-core/README.md"]), [""; 0]);
+    assert_eq!(parts_for(&["docs/internals/protocol.md", "flip-core/README.md"]), [""; 0]);
+    assert_eq!(parts_for(&["docs/start.md"]), ["manual::"]);
     assert_eq!(parts_for(&["models/leases.pml", "flip-meter/src/lib.rs"]), ["models", "sim"]);
     assert_eq!(parts_for(&["flip-bin/tests/system/addresses/lan.rs"]), ["addresses::"]);
     assert!(parts_for(&["flip-core/src/wire/seal.rs"]).contains(&"compat".to_owned()));

@@ -1,0 +1,180 @@
+//! Judges a cluster from outside. `flip status` has to say that all is well, and that must be true:
+//! each item is where the status says, and survives the loss of its holder.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use flip_core::event::ItemState;
+use flip_core::status::{HealthLevel, ItemStatus, Status};
+use flip_tests::lab::Who;
+
+use super::client::{ADDRESSES, Client, answering_host};
+use super::site::Site;
+
+/// Far longer than a failover or a start takes.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+
+/// The host of each item.
+type Placement = BTreeMap<String, String>;
+
+/// Each holder loses its power in turn, and then one is cut off.
+pub fn judge(site: &mut Site) -> Result<()> {
+    let mut tested = BTreeSet::new();
+    loop {
+        let (status, placement) = await_healthy(site)?;
+        let Some(holder) = placement.values().find(|holder| !tested.contains(*holder)) else { break };
+
+        cut_power(site, &status, holder).with_context(|| format!("after {holder} lost its power"))?;
+        tested.insert(holder.clone());
+    }
+
+    let (status, placement) = await_healthy(site)?;
+    let holder = placement.values().last().context("there are no items")?;
+    cut_off(site, &status, holder).with_context(|| format!("after {holder} was cut off"))?;
+    await_healthy(site).map(drop)
+}
+
+/// Waits until all members say that a failover would work, and each item is where they say.
+pub fn await_healthy(site: &Site) -> Result<(Status, Placement)> {
+    eventually(|| {
+        // This is much cheaper than asking again and again.
+        site.run("web1", "flip status --wait 10 || true")?;
+
+        let status = status_of(site, "web1")?;
+        for member in &status.members {
+            let own = status_of(site, &member.id)?;
+            ensure!(own.healthy() && own.level() == HealthLevel::Ok, "{}: {}", member.id, own.summary);
+        }
+
+        let placement = served_once(site, &status, &members(&status))?;
+        for item in items(&status) {
+            let active = item.holders.iter().filter(|holder| holder.state == ItemState::Active);
+            let (said, found) = (Vec::from_iter(active.map(|holder| &holder.server)), &placement[&item.item]);
+            ensure!(said == [found], "the status has {} on {said:?}, but it is on {found}", item.item);
+        }
+        Ok((status, placement))
+    })
+}
+
+fn cut_power(site: &mut Site, status: &Status, victim: &str) -> Result<()> {
+    site.run("web1", &format!("flip plan --down {victim}")).context("the plan contradicts the status")?;
+    let client = Client::start(&site.lab)?;
+
+    site.lab.unplug(site.position(victim)?)?;
+    let lost = site.lab.addresses(Who::Host(site.position(victim)?))?;
+    site.power_off(victim)?;
+
+    let mut others = members(status);
+    others.retain(|name| name != victim);
+    eventually(|| served_once(site, status, &others))?;
+
+    site.power_on(victim)?;
+    await_healthy(site)?;
+    let log = client.stop()?;
+    ADDRESSES.into_iter().filter(|ip| !lost.contains(ip)).try_for_each(|ip| log.check_lossless(ip))
+}
+
+/// The others have to take the items of a host that is cut off, and that host must take none.
+fn cut_off(site: &Site, status: &Status, victim: &str) -> Result<()> {
+    let position = site.position(victim)?;
+    let mut others = members(status);
+    others.retain(|name| name != victim);
+
+    // Only a pair needs its witness. In a larger cluster, reaching the gateway must not matter.
+    if others.len() == 1 {
+        site.lab.cut(position)?
+    } else {
+        site.lab.cut_daemon(position)?
+    }
+    let held = || items(status).filter(|item| runs_on(site, item, victim).unwrap_or(true));
+    let before: BTreeSet<_> = held().map(|item| &item.item).collect();
+
+    eventually(|| {
+        for item in items(status) {
+            let host = only_host(site, item, &others)?;
+            // The new holder was seen first, so the old one is late, and not the observer.
+            if item.isolated == "drop" && runs_on(site, item, victim)? {
+                return Ok(Err(anyhow::anyhow!("{} runs on {victim} and on {host}", item.item)));
+            }
+        }
+
+        let own = status_of(site, victim)?;
+        ensure!(own.level() != HealthLevel::Ok, "{victim} has not noticed: {}", own.summary);
+        Ok(Ok(()))
+    })??;
+
+    let taken: Vec<_> = held().map(|item| &item.item).filter(|item| !before.contains(item)).collect();
+    ensure!(taken.is_empty(), "{victim} has taken {taken:?}");
+    site.lab.mend(position)
+}
+
+/// Checks that each item runs on one of these hosts, and that the client reaches its addresses there.
+fn served_once(site: &Site, status: &Status, hosts: &[String]) -> Result<Placement> {
+    let mut placement = Placement::new();
+    for item in items(status) {
+        let host = only_host(site, item, hosts)?;
+        for ip in addresses(item) {
+            let answering = answering_host(&site.lab, ip)?;
+            ensure!(answering == host, "{ip} is on {host}, but {answering} answers");
+        }
+        placement.insert(item.item.clone(), host);
+    }
+    Ok(placement)
+}
+
+fn only_host(site: &Site, item: &ItemStatus, hosts: &[String]) -> Result<String> {
+    let mut found = Vec::new();
+    for host in hosts {
+        if runs_on(site, item, host)? {
+            found.push(host.clone());
+        }
+    }
+
+    match <[String; 1]>::try_from(found) {
+        Ok([host]) => Ok(host),
+        Err(found) => bail!("{} runs on {found:?}", item.item),
+    }
+}
+
+/// Asks the host, and not flip.
+fn runs_on(site: &Site, item: &ItemStatus, host: &str) -> Result<bool> {
+    if let Some(test) = site.observers.get(&item.item) {
+        return Ok(site.run(host, &format!("{{ {test}\n}} >/dev/null 2>&1 && echo yes || true"))? == "yes\n");
+    }
+
+    let ip = addresses(item).next().with_context(|| format!("no page says `{} runs where: …`", item.item))?;
+    Ok(site.lab.addresses(Who::Host(site.position(host)?))?.contains(&ip))
+}
+
+fn status_of(site: &Site, host: &str) -> Result<Status> {
+    let json = site.run(host, "flip status --json || true")?;
+    serde_json::from_str(&json).with_context(|| format!("{host}: {json}"))
+}
+
+fn members(status: &Status) -> Vec<String> {
+    status.members.iter().map(|member| member.id.clone()).collect()
+}
+
+fn items(status: &Status) -> impl Iterator<Item = &ItemStatus> {
+    status.items.iter().filter(|item| !item.retired)
+}
+
+fn addresses(item: &ItemStatus) -> impl Iterator<Item = IpAddr> {
+    let names = item.addresses.iter().chain([&item.item].into_iter().filter(|_| item.addresses.is_empty()));
+    names.filter_map(|name| name.split(['/', '@']).next()?.parse().ok())
+}
+
+/// Repeats an attempt until it succeeds, or returns its last error.
+fn eventually<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        match attempt() {
+            Err(_) if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
+            result => return result,
+        }
+    }
+}

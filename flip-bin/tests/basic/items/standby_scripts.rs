@@ -53,7 +53,7 @@ fn a_standby_without_rights_is_reported_and_passed_over() {
     for server in ["a", "b", "c"] {
         fs::write(dir.path().join(server), "").unwrap();
     }
-    let names_cause = |status: &Status| status.summary.matches("preflight: ").count() == 2;
+    let names_cause = |status: &Status| status.summary.matches("preflight: ").count() == 3;
     let status = watch.until(TIMEOUT, names_cause).unwrap();
     assert!(status.summary.starts_with("degraded: x is on a, with no standby"), "{}", status.summary);
     assert_eq!(holder(&status), Some("a"), "nothing was taken away");

@@ -207,7 +207,8 @@ pub struct SystemFault {
     pub may_recur: bool,
 }
 
-/// What a driver looks at, for a config that is not in use. All positions are those of that config.
+/// A driver's inspection of its host for a config that is not in use. All positions are those of
+/// that config.
 #[derive(Debug)]
 pub struct HostInspection {
     pub config: Arc<Model>,

@@ -74,8 +74,8 @@ pub struct Machine {
     _disk: Disk,
 }
 
-/// What a machine writes. It is kept in memory for as long as a clone exists, so a machine can boot
-/// from it again. Unlike a real disk, it also keeps what was never synced.
+/// The disk of a machine. It is kept in memory for as long as a clone exists, so a machine can boot
+/// from it again. Unlike a real disk, it also keeps data that was never synced.
 #[derive(Clone)]
 pub struct Disk {
     /// Its mount namespace has the disk as `/mnt`.

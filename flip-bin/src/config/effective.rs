@@ -15,7 +15,7 @@ use crate::paths;
 pub struct EffectiveConfig {
     /// The file as it is written.
     pub file: ConfigBundle,
-    /// What this host has stored for the file's server, also if that is of another cluster.
+    /// This host's catalog for the file's server, also if the file is of another cluster.
     pub stored: Option<Catalog>,
     pub basis: Basis,
     /// None if the file says all by itself.

@@ -1,5 +1,5 @@
-//! What `flip server add` and `flip server replace` print for the new host: a `flip init --join`
-//! with the key and the other settings that all servers need, but that are not replicated.
+//! The commands that `flip server add` and `flip server replace` print for the new host: a
+//! `flip init --join` with the key and the other settings that are not replicated.
 
 use std::path::Path;
 

@@ -37,7 +37,7 @@ votes: any small host will do (--arbiter). Without one, this config lets one ser
 /// A config that is ready to be written.
 struct Draft {
     text: String,
-    /// What was found out about this host's network, for the operator.
+    /// Lines about this host's network, for the operator.
     findings: String,
     /// Set for a cluster of two servers.
     witness: Option<WitnessArg>,

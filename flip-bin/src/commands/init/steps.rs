@@ -1,4 +1,4 @@
-//! What the operator has to type next, on this server and on the others.
+//! The commands that the operator has to type next, on this server and on the others.
 
 use std::path::Path;
 

@@ -36,7 +36,7 @@ struct Request {
     is_answered: bool,
 }
 
-/// What a client has seen.
+/// The requests of a client, and the holders of its addresses meanwhile.
 pub struct ClientLog {
     holders: HoldersReport,
     requests: Vec<Vec<Request>>,

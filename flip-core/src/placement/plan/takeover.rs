@@ -52,7 +52,7 @@ pub fn unprotected_items(config: &Config, cluster: impl Into<ClusterState>) -> V
     unprotected_items_given_faults(config, &cluster.into(), &Vec::from_iter(config.item_refs()), &faults)
 }
 
-/// What a node knows of the servers beyond a [`ClusterState`].
+/// The faults of servers that a node knows of, and that a [`ClusterState`] lacks.
 pub(crate) struct KnownFaults<'a> {
     /// Returns whether a server is a standby for an item, although the item is unhealthy there.
     pub(crate) is_harmless: &'a dyn Fn(ItemRef, usize) -> bool,

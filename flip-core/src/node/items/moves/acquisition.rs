@@ -86,8 +86,9 @@ impl Items {
             return Some(AcquireBlocker::OtherVersion);
         }
 
-        let holder = base.gossip.other_holder(&base.cx, &base.members, at);
-        if holder.is_some_and(|holder| self.awaits_notify(base, at, holder, base.cx.config.me)) {
+        // Right after a partition, a `keep` item may have a holder on each side.
+        let holders = base.gossip.other_holders(&base.cx, &base.members, at);
+        if holders.into_iter().any(|holder| self.awaits_notify(base, at, holder, base.cx.config.me)) {
             return Some(AcquireBlocker::Notify);
         }
 

@@ -18,7 +18,7 @@
 //! moment apart.
 //!
 //! A lasting change of the delay distorts two comparisons, whereas drift shows in all. So drift is
-//! reported only after three in a row:
+//! reported only after three in a row that have the same sign:
 //!
 //! ```text
 //!  window          1    2    3    4    5
@@ -62,8 +62,9 @@ struct PeerClock {
     window_samples: u32,
     /// The sample with the lowest offset in the present window.
     fastest: ClockSample,
-    /// How many windows in a row were out of bounds.
+    /// How many windows in a row were out of bounds, in the direction of `was_faster`.
     drifting_windows: u32,
+    was_faster: bool,
     /// By how many parts per million the peer's clock is faster than the local one. None if that is
     /// within bounds.
     excess_drift_ppm: Option<i64>,
@@ -128,6 +129,7 @@ impl PeerClock {
             window_samples: 0,
             fastest: first,
             drifting_windows: 0,
+            was_faster: false,
             excess_drift_ppm: None,
         }
     }
@@ -152,6 +154,11 @@ impl PeerClock {
         // With ρ = `MAX_CLOCK_DRIFT`, the worst allowed case is a local clock at 1 - ρ and a peer
         // at 1 + ρ. The measured drift is then 2ρ / (1 - ρ).
         let limit = (2.0 * MAX_CLOCK_DRIFT / (1.0 - MAX_CLOCK_DRIFT) * 1e6) as i64;
+
+        // A delay that rises and then falls distorts four comparisons, but two in each direction.
+        if std::mem::replace(&mut self.was_faster, ppm > 0) != self.was_faster {
+            self.drifting_windows = 0;
+        }
         self.drifting_windows = if ppm.abs() > limit { self.drifting_windows + 1 } else { 0 };
         self.excess_drift_ppm = (self.drifting_windows >= MIN_DRIFTING_WINDOWS).then_some(ppm);
     }
@@ -197,6 +204,9 @@ mod tests {
         for longer in [300, 5_000] {
             assert_eq!(watch(300, 0, |n| if n > 100 { longer } else { 0 }), []);
             assert_eq!(watch(300, 0, |n| if n < 100 { longer } else { 0 }), []);
+        }
+        for end in 110..170 {
+            assert_eq!(watch(300, 0, |n| if (100..end).contains(&n) { 1_000 } else { 0 }), [], "{end}");
         }
     }
 

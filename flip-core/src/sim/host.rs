@@ -149,6 +149,7 @@ pub(super) struct SimHost {
     /// The longest lease that its voter may have promised, on its disk.
     pub(super) promised: Option<Duration>,
     pub(super) voter_state: StoredVoterState,
+    pub(super) voter_state_lost_at: Option<Time>,
     pub(super) stored_before: Option<u64>,
     /// The key ring on disk.
     pub(super) keys: Option<crate::wire::stored::StoredKeys>,
@@ -229,6 +230,7 @@ impl SimHost {
             stored: None,
             promised: None,
             voter_state: StoredVoterState::Empty,
+            voter_state_lost_at: None,
             stored_before: None,
             keys: None,
             marks: None,

@@ -208,6 +208,7 @@ impl SimWorld {
                 host.stored = None;
                 host.promised = None;
                 host.voter_state = crate::wire::stored::StoredVoterState::Empty;
+                host.voter_state_lost_at = Some(self.now);
                 if disk == DiskAfterCrash::Gone {
                     (host.keys, host.marks) = (None, None);
                 }

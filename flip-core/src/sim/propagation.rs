@@ -122,12 +122,15 @@ impl SimWorld {
         });
 
         if let Some(hosts) = quorum {
-            if hosts.len() == self.hosts.len() || !self.may_await_former_lease(item, &hosts) {
+            if self.may_await_seats(item, &hosts, bound) {
+                self.note_excuse("A7 (most voters have lost their state, and are seated one by one)");
+            } else if hosts.len() < self.hosts.len() && self.may_await_former_lease(item, &hosts) {
+                self.note_excuse("R13 (a server that has just started waits for a dead one's lease)");
+            } else {
                 self.note_why(item);
                 let what = format!("item {item} has no holder since {since}, and n{hosts:?} could serve it");
                 return self.broken("P4", what);
             }
-            self.note_excuse("R13 (a server that has just started waits for a dead one's lease)");
         }
         self.queue.push(self.now + bound / 16, WorldEvent::Missing { item, since });
     }
@@ -183,6 +186,17 @@ impl SimWorld {
             group
         };
         well.iter().map(group_around).find(can_serve)
+    }
+
+    /// Returns whether a lease may still wait because most voters have lost their state (A7 is
+    /// broken). Each new disk may need a voter set of its own, and each set takes up to `bound` to
+    /// outlast the promises of the one before (V6).
+    fn may_await_seats(&self, item: usize, hosts: &[usize], bound: Duration) -> bool {
+        let (voters, quorum) = self.voter_set(hosts[0]);
+        let since = self.now - bound * quorum as u32;
+        let has_lost_state = |voter: &&usize| self.hosts[**voter].voter_state_lost_at >= Some(since);
+        self.things[item].policy == IsolationPolicy::Drop
+            && voters.iter().filter(has_lost_state).count() >= quorum
     }
 
     /// Returns whether one of these servers has started too recently to take a `keep` address. A

@@ -58,34 +58,50 @@ pub fn item(command: ItemCommand) -> Outcome {
 }
 
 pub fn server(command: ServerCommand) -> Outcome {
-    let (new_id, is_replacement) = match &command {
-        ServerCommand::Add { server, .. } => (Some(server.clone()), false),
-        ServerCommand::Replace { server, .. } => (Some(server.clone()), true),
-        ServerCommand::Set(_) | ServerCommand::Remove { .. } => (None, false),
-    };
+    match &command {
+        ServerCommand::Add { server, .. } => add_server(&server.clone(), command),
+        ServerCommand::Replace { server, .. } => replace_server(&server.clone(), command),
+        ServerCommand::Set(_) | ServerCommand::Remove { .. } => {
+            let (edits, args) = server_edits(command);
+            submit_typed_edits(&ApiClient::from_args(&args.daemon)?, &args, edits)
+        }
+    }
+}
+
+fn add_server(id: &str, command: ServerCommand) -> Outcome {
     let (edits, args) = server_edits(command);
     let client = ApiClient::from_args(&args.daemon)?;
+    let code = submit_typed_edits(&client, &args, edits)?;
 
-    if let Some(id) = new_id.as_ref().filter(|_| is_replacement) {
-        refuse_running_server(&client, id)?;
+    // The server is added even if this fails, so the exit code stays that of the edit.
+    if shows_join_steps(&args, code)
+        && let Err(Failure { error, .. }) = new_host::print_steps(&client, &args.daemon, id)
+    {
+        let remedy = format!("`flip server replace {id}` tries again");
+        let _ = writeln!(io::stderr(), "warning: cannot print the commands for {id}: {error:#}; {remedy}");
     }
+    Ok(code)
+}
+
+fn replace_server(id: &str, command: ServerCommand) -> Outcome {
+    let (edits, args) = server_edits(command);
+    let client = ApiClient::from_args(&args.daemon)?;
+    refuse_running_server(&client, id)?;
+
+    // There is no edit if the new host has the address of the old one.
     let code = if edits.is_empty() { ExitCode::SUCCESS } else { submit_typed_edits(&client, &args, edits)? };
 
+    if shows_join_steps(&args, code) {
+        new_host::print_steps(&client, &args.daemon, id)?;
+    }
+    Ok(code)
+}
+
+/// Returns whether an edit that has ended with `code` is followed by the commands for a new host.
+fn shows_join_steps(args: &EditArgs, code: ExitCode) -> bool {
     let is_in_effect = [ExitCode::SUCCESS, EXIT_PENDING.into()].contains(&code);
     // The sites of a federation are clusters, and join in another way.
-    let Some(id) = new_id.filter(|_| is_in_effect && !args.json && !args.daemon.global) else {
-        return Ok(code);
-    };
-    match new_host::print_steps(&client, &args.daemon, &id) {
-        // The exit code of `add` is that of its edit.
-        Err(Failure { error, .. }) if !is_replacement => {
-            let remedy = format!("`flip server replace {id}` tries again");
-            let _ =
-                writeln!(io::stderr(), "warning: cannot print the commands for {id}: {error:#}; {remedy}");
-            Ok(code)
-        }
-        printed => printed.map(|_| code),
-    }
+    is_in_effect && !args.json && !args.daemon.global
 }
 
 /// Two daemons with one id would fight for its items.

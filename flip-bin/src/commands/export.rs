@@ -5,11 +5,10 @@
 
 use std::io::{self, Write};
 
-use flip_core::catalog::{LOCAL_KEYS, Listing};
+use flip_core::catalog::Listing;
 use flip_core::config::{self, ConfigSource, ReloadMode, bounds};
 use flip_core::internal::KeyPath;
 use flip_systems::flip::files;
-use serde_json::{Map, Value};
 
 use crate::cli::ExportArgs;
 use crate::client::ApiClient;
@@ -21,7 +20,7 @@ pub const CATALOG_PATH: &str = "/v1/catalog";
 pub fn run(args: &ExportArgs) -> Outcome {
     let list: Listing = ApiClient::from_args(&args.daemon)?.get(CATALOG_PATH)?;
     let text = files::read_text(&args.config);
-    let local_keys = local_keys(text.as_deref().ok());
+    let local_keys = text.as_deref().map(files::local_keys).unwrap_or_default();
 
     if let Err(error) = text {
         let help = "add the per-server settings, such as `key_file`, to the exported config";
@@ -37,12 +36,8 @@ pub fn run(args: &ExportArgs) -> Outcome {
         root.shift_remove("version");
     }
 
-    let mut text = format!("{file:#}");
-    if !fits_in_file(&text) {
-        // Indentation takes more room than the items themselves.
-        text = file.to_string();
-    }
-    if !fits_in_file(&text) {
+    let text = files::file_text(&file);
+    if text.len() + "\n".len() > bounds::FILE_BYTES {
         let limit = bounds::FILE_BYTES;
         let help = "remove items from the file, and add them with `flip item add`";
         writeln!(io::stderr(), "warning: flip cannot load a config of more than {limit} bytes: {help}")?;
@@ -55,15 +50,4 @@ pub fn run(args: &ExportArgs) -> Outcome {
         writeln!(io::stderr(), "warning: this config contains secrets, such as `{key}`: {help}")?;
     }
     print_line(&text)
-}
-
-/// Returns the per-server settings of a config file.
-fn local_keys(text: Option<&str>) -> Map<String, Value> {
-    let Some(Value::Object(root)) = text.and_then(config::to_json) else { return Map::new() };
-    root.into_iter().filter(|(name, _)| LOCAL_KEYS.contains(&name.as_str())).collect()
-}
-
-/// Returns whether flip can load a file that has this text and a final newline.
-fn fits_in_file(text: &str) -> bool {
-    text.len() + "\n".len() <= bounds::FILE_BYTES
 }

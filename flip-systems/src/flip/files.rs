@@ -27,7 +27,7 @@ use flip_runtime::internal::source_address;
 use serde_json::{Map, Value};
 
 #[doc(hidden)]
-pub use self::merged::{MergeError, stored_catalog};
+pub use self::merged::{MergeError, file_text, local_keys, stored_catalog};
 pub use self::reload::ConfigReload;
 use self::scripts::misnamed_script;
 pub use crate::aliases::flip_files::*;

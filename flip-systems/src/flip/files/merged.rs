@@ -152,12 +152,7 @@ impl ConfigFiles {
 
         let mut root = self.local_keys();
         root.extend(shared);
-        let root = Value::Object(root);
-        let mut text = format!("{root:#}");
-        if text.len() > bounds::FILE_BYTES {
-            // Indentation takes more room than the items themselves.
-            text = root.to_string();
-        }
+        let text = file_text(&Value::Object(root));
 
         let files = Self {
             script_names: script_names(&text, &self.native_handlers),
@@ -173,10 +168,26 @@ impl ConfigFiles {
     #[doc(hidden)]
     #[must_use]
     pub fn local_keys(&self) -> Map<String, Value> {
-        let Some(Value::Object(mut root)) = config::to_json(&self.text) else { return Map::new() };
-        root.retain(|key, _| LOCAL_KEYS.contains(&key.as_str()));
-        root
+        local_keys(&self.text)
     }
+}
+
+/// Returns the keys of a config file that are for one server alone.
+#[doc(hidden)]
+#[must_use]
+pub fn local_keys(text: &str) -> Map<String, Value> {
+    let Some(Value::Object(mut root)) = config::to_json(text) else { return Map::new() };
+    root.retain(|key, _| LOCAL_KEYS.contains(&key.as_str()));
+    root
+}
+
+/// Writes a config as the text of a file. It is indented only if that fits, with a final newline,
+/// because indentation takes more room than the items themselves.
+#[doc(hidden)]
+#[must_use]
+pub fn file_text(root: &Value) -> String {
+    let indented = format!("{root:#}");
+    if indented.len() < bounds::FILE_BYTES { indented } else { root.to_string() }
 }
 
 /// Replaces each problem of a merged config by its twin in the file, which has a line to edit.

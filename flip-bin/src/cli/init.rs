@@ -13,8 +13,9 @@ use super::values::KeyValueArg;
 
 #[derive(Debug, Args)]
 pub struct InitArgs {
-    /// The servers that may hold the items: NAME=IP, or a host name that all of them resolve. Default
-    /// with --script: a, b and c on this machine, with `cluster.json` in the current folder.
+    /// The servers that may hold the items: NAME=IP, or a host name that all of them resolve.
+    /// Default with --script: a, b and c on this machine, with `cluster.json` in the current
+    /// folder.
     #[arg(value_name = "SERVER", required_unless_present = "script", value_delimiter = ',')]
     pub servers: Vec<NewServerArg>,
     /// A server that only votes, such as a third one beside two.
@@ -28,8 +29,8 @@ pub struct InitArgs {
     /// config. If there is no such file, you get a script to begin with.
     #[arg(long, value_name = "FILE")]
     pub script: Option<ScriptArg>,
-    /// A health check that runs every second: a URL, tcp:PORT, or the absolute path of a program. May
-    /// be repeated.
+    /// A health check that runs every second: a URL, tcp:PORT, or the absolute path of a program.
+    /// May be repeated.
     #[arg(long = "check", value_name = "CHECK")]
     pub checks: Vec<CheckArg>,
     /// The interface for the addresses. Default: on each server, the one in their network (`auto`).
@@ -46,8 +47,8 @@ pub struct InitArgs {
     /// The config to write. The key goes into the file `key` beside it.
     #[arg(short, long, value_name = "FILE", default_value = DEFAULT_CONFIG_PATH)]
     pub config: PathBuf,
-    /// Writes the short file with which SERVER joins the cluster of these members. `flip server add`
-    /// prints the whole command.
+    /// Writes the short file with which SERVER joins the cluster of these members. `flip server
+    /// add` prints the whole command.
     #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',',
         conflicts_with_all = ["arbiters", "addresses", "script", "checks", "witness"])]
     pub join: Vec<String>,

@@ -103,16 +103,16 @@ pub enum CliCommand {
     /// Writes a first config and the key.
     ///
     /// Run it on one server, and it prints what to type on the others. For example: `flip init
-    /// web1=10.0.0.1 web2=10.0.0.2 --arbiter vote=10.0.0.3 --address 10.0.0.50`. To try a script on one
-    /// machine: `flip init --script job.lua`. No file is replaced. Exit code: 0 done, 1 refused, and
-    /// nothing was written.
+    /// web1=10.0.0.1 web2=10.0.0.2 --arbiter vote=10.0.0.3 --address 10.0.0.50`. To try a script on
+    /// one machine: `flip init --script job.lua`. No file is replaced. Exit code: 0 done, 1
+    /// refused, and nothing was written.
     Init(InitArgs),
     /// Checks a config for errors and likely mistakes.
     ///
     /// On a server of the cluster, checks the file merged into the running config, and shows what
-    /// `flip reload` would change. Without --config, takes the file of the daemon that runs here, if
-    /// one does. Exit code: 0 valid, 1 warnings with --strict, 2 errors, or a reload would refuse the
-    /// file.
+    /// `flip reload` would change. Without --config, takes the file of the daemon that runs here,
+    /// if one does. Exit code: 0 valid, 1 warnings with --strict, 2 errors, or a reload would
+    /// refuse the file.
     Check(CheckArgs),
     /// Simulates faults in the cluster of a config and measures the outages.
     ///
@@ -597,7 +597,8 @@ pub struct AnnounceArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum HookCommand {
-    /// Runs one hook on this host, outside any cluster, and shows its log, programs, result and time.
+    /// Runs one hook on this host, outside any cluster, and shows its log, programs, result and
+    /// time.
     ///
     /// This is not a dry run: ip_up adds the address to the interface, without a lifetime, and
     /// requires the privileges to do so. It takes the same config as `flip check`. `check` runs the

@@ -29,7 +29,8 @@ pub(crate) enum FaultKind {
     Preflight,
     /// The item is active, but `observe` keeps failing, so nobody knows whether it works.
     Observe,
-    /// `observe` has not found the item since it was started again. It is active, or being given up.
+    /// `observe` has not found the item since it was started again. It is active, or being given
+    /// up.
     Missing,
     /// A check has never had a result there, because it cannot run.
     NoResult,

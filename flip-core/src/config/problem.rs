@@ -59,8 +59,8 @@ impl ConfigProblem {
         self.is_dangling_reference.then(|| name.to_owned())
     }
 
-    /// Returns whether the rest of the cluster's config may resolve all errors of a file, as a third
-    /// voter does for a `drop` item in the file of a pair.
+    /// Returns whether the rest of the cluster's config may resolve all errors of a file, as a
+    /// third voter does for a `drop` item in the file of a pair.
     #[doc(hidden)]
     #[must_use]
     pub fn are_all_mismatches(problems: &[Self]) -> bool {

@@ -24,8 +24,8 @@ use crate::placement::check_results::compared_count;
 /// system, so that markers cannot crowd the items out of its facts.
 const MAX_ITEM_MARKERS: usize = 1_000;
 
-/// The kinds that have a marker, with their numbers. The others follow from an item's state, or from
-/// a server's silence.
+/// The kinds that have a marker, with their numbers. The others follow from an item's state, or
+/// from a server's silence.
 const MARKED_KINDS: [(FaultKind, u64); 12] = [
     (FaultKind::Unusable, 1),
     (FaultKind::Check, 2),

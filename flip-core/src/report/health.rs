@@ -257,7 +257,8 @@ fn member_problem(member: &MemberStatus) -> Option<String> {
     }
 }
 
-/// Describes the items that have a holder, or had an unreachable one, but are not where they belong.
+/// Describes the items that have a holder, or had an unreachable one, but are not where they
+/// belong.
 fn describe_misplaced_items(items: &[&ItemStatus]) -> Vec<String> {
     #[derive(PartialEq, Eq, PartialOrd, Ord)]
     enum Cause<'a> {

@@ -114,7 +114,8 @@ impl Checks {
         }
     }
 
-    /// Runs a check of a config that is not in use. A script that is not loaded yet counts as passed.
+    /// Runs a check of a config that is not in use. A script that is not loaded yet counts as
+    /// passed.
     pub(crate) fn try_out(&self, config: &Arc<Config>, at: CheckRef) -> ScriptRun {
         let run = config.check(at).and_then(|check| -> Option<ScriptRun> {
             if let CheckKind::Lua { script } = &check.kind {

@@ -16,7 +16,8 @@ pub const ADDRESSES: [IpAddr; 2] =
 
 const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Added to an outage that a page names: the client's own timeout, and a machine that others use too.
+/// Added to an outage that a page names: the client's own timeout, and a machine that others use
+/// too.
 const OUTAGE_MARGIN: Duration = Duration::from_secs(8);
 
 pub struct Client {

@@ -112,7 +112,8 @@ fn cut_off(site: &Site, status: &Status, victim: &str) -> Result<()> {
     site.lab.mend(position)
 }
 
-/// Checks that each item runs on one of these hosts, and that the client reaches its addresses there.
+/// Checks that each item runs on one of these hosts, and that the client reaches its addresses
+/// there.
 fn served_once(site: &Site, status: &Status, hosts: &[String]) -> Result<Placement> {
     let mut placement = Placement::new();
     for item in items(status) {

@@ -242,7 +242,8 @@ fn years_of_operation() -> Result<()> {
     Ok(())
 }
 
-/// An earlier `flip export` listed the voters, so a server that started with its output never voted.
+/// An earlier `flip export` listed the voters, so a server that started with its output never
+/// voted.
 #[test]
 #[ignore = "long, because it waits for a cluster that never gets healthy"]
 fn the_judge_rejects_a_server_that_never_votes() -> Result<()> {

@@ -69,7 +69,8 @@ impl Observer<'_> {
         reporters.any(|server| self.is_active_on(server, at) && !self.is_unhealthy(at, server))
     }
 
-    /// Returns a server's fault, if somebody has to repair it. A standby is expected to lack a role.
+    /// Returns a server's fault, if somebody has to repair it. A standby is expected to lack a
+    /// role.
     fn unexpected_fault(&self, server: usize, at: ItemRef) -> Option<FaultKind> {
         let Self { base, items, .. } = self;
         self.fault_on(server, at).filter(|kind| match kind {

@@ -109,8 +109,8 @@ impl Precheck {
         }
     }
 
-    /// Returns the answers and the requests. An item that only drained servers have confirmed counts
-    /// as unconfirmed.
+    /// Returns the answers and the requests. An item that only drained servers have confirmed
+    /// counts as unconfirmed.
     fn finish(self) -> (Answers, Vec<EditRequest>) {
         let mut answers = self.inquiry.answers;
         for answer in answers.values_mut() {

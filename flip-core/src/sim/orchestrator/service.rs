@@ -35,6 +35,10 @@ impl Orchestrator {
         if now < self.service.next_poll {
             return;
         }
+        // A node that runs has timers, so none has run for that long.
+        if now.since(self.service.next_poll) > SERVICE_TIMEOUT / 2 {
+            self.service.neglected_since.clear();
+        }
         self.service.next_poll = now + POLL_INTERVAL;
 
         let since = |item: &String| self.service.neglected_since.get(item).copied().unwrap_or(now);

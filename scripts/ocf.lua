@@ -1,4 +1,4 @@
--- Runs OCF resource agents, as Pacemaker does, on the holder of an item (docs/ocf.md).
+-- Runs OCF resource agents, as Pacemaker does, on the holder of an item (docs/services-details.md).
 --
 -- item: any name. Settings: an `agent` with its `params` and options, or a `group` of several; `ip`, `interface`.
 

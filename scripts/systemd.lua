@@ -1,4 +1,4 @@
--- Runs units of systemd on the holder of an item (docs/services.md).
+-- Runs units of systemd on the holder of an item (docs/services-details.md).
 --
 -- item: the name of a unit. Settings: `unit` if its name is another, or a `group` of several; `ip`, `interface`.
 

@@ -69,7 +69,7 @@ fn dispatch(cli: Cli) -> Outcome {
         Some(CliCommand::Metrics(args)) => inspect::metrics(&args),
         Some(CliCommand::Top(args)) => top::run(args),
         Some(CliCommand::Evict(args)) => evict::run(&args),
-        Some(CliCommand::Item(command)) => edit::item(command),
+        Some(CliCommand::Item(command)) => operate::item(command),
         Some(CliCommand::Server(command)) => edit::server(command),
         Some(CliCommand::Leave(args)) => edit::leave(&args),
         Some(CliCommand::System(command)) => edit::system(command),

@@ -44,6 +44,8 @@ pub enum NodeInput<'a> {
     Command { request: u64, command: Command },
     /// Like [`Self::Command`], for a command with edits or a config file.
     Change { request: u64, command: Command, options: ChangeOptions },
+    /// An operator's command for the item of this name. The answer is a [`NodeOutput::Response`].
+    ItemCommand { request: u64, item: String, action: ItemAction },
     /// The program vouches that the silent voters are gone. The answer is a
     /// [`NodeOutput::Response`].
     ForceQuorum { request: u64 },
@@ -134,6 +136,24 @@ pub enum NodeInput<'a> {
     /// The present state of something around the node. It causes no output, so it is cheap to
     /// repeat.
     Host(HostState<'a>),
+}
+
+/// What an operator asks of one item.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ItemAction {
+    /// Takes it down on all servers.
+    Stop,
+    /// Ends a stop.
+    Start,
+    /// Ends its checks and repairs.
+    Pause,
+    /// Ends a pause.
+    Resume,
+    /// Takes it down on this server, and brings it up again.
+    Restart,
+    /// Calls its `alive` hook on this server. The driver has told the script which resources to
+    /// restart.
+    RestartInPlace,
 }
 
 /// How a change of the config is made.
@@ -289,6 +309,8 @@ pub enum StateWrite {
     Keys(StoredKeys),
     /// The drained servers and the unclean items. They are stored soon.
     Flags(StoredFlags),
+    /// The services that have failed on this server. They are stored soon.
+    Bans(Vec<u8>),
     /// Replaces the catalog's file if `whole`, or else appends to it. Only one such write is in
     /// progress at a time.
     Catalog { id: u64, bytes: Vec<u8>, whole: bool },

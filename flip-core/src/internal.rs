@@ -10,15 +10,15 @@ pub use crate::config::names::check_system_names;
 pub use crate::config::nearest::nearest;
 pub use crate::config::reference::editions::{EDITIONS, sections_of};
 pub use crate::config::reference::kinds::{ValueKind, kinds_of};
-pub use crate::config::scripts::{SCRIPT_FLAGS, ScriptRules};
+pub use crate::config::scripts::{DECLARES_SETTINGS, SCRIPT_FLAGS, ScriptRules};
 pub use crate::embedded::{
     Declaration, DeclarationConflict, DeclarationKind, EditScope, ItemTurn, MemberOptions, MemberSettings,
     MemberTiming, is_shard_of, item_names, item_owner,
 };
 pub use crate::interface::{
     Alert, ChangeMode, ChangeOptions, CommandFailure, Effect, FailureKind, HostFindings, HostInspection,
-    HostProblem, HostState, NodeInput, NodeOutput, ProgramSystems, RecoveryCause, StateWrite, StopReason,
-    SystemFault, SystemRole,
+    HostProblem, HostState, ItemAction, NodeInput, NodeOutput, ProgramSystems, RecoveryCause, StateWrite,
+    StopReason, SystemFault, SystemRole,
 };
 pub use crate::lifecycle::{
     ExchangeError, IsLocal, JoinError, JoinProcedure, JoinTarget, Lifecycle, LifecycleInput, LifecycleOutput,

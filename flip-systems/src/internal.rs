@@ -6,6 +6,8 @@ pub use crate::linux::{clock, privileges};
 #[cfg(feature = "ip")]
 pub use crate::linux::{host, interfaces};
 #[cfg(feature = "lua")]
+pub use crate::lua::group::{Groups, ResourceReport};
+#[cfg(feature = "lua")]
 pub use crate::lua::saved::{SavedEngine, SavedItem};
 #[cfg(feature = "http")]
 pub use crate::net::etcd;
@@ -13,7 +15,7 @@ pub use crate::net::etcd;
 pub use crate::net::tls;
 pub use crate::net::{join, lookup, tcp, udp, witness};
 pub use crate::process::hook_run::{HookMark, HookRun};
-pub use crate::process::launcher::UnitSandbox;
+pub use crate::process::launcher::{UnitSandbox, run_in_context};
 pub use crate::process::{children, executor, spawn_error, trust};
 
 /// ARP and neighbour discovery.

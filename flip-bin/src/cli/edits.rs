@@ -5,11 +5,37 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
-use super::ClientArgs;
 use super::values::{HostPortArg, KeyValueArg, duration_in, parse_item_value, parse_period};
+use super::{ClientArgs, ItemArgs};
 
 #[derive(Debug, Subcommand)]
 pub enum ItemCommand {
+    #[command(flatten)]
+    Edit(ItemEdit),
+    /// Stops an item until `flip item start`, and waits until no server has it.
+    Stop(ItemArgs),
+    /// Starts an item that was stopped, and waits until it is active.
+    Start(ItemArgs),
+    /// Stops and starts an item on the server that has it, and waits until it is active.
+    ///
+    /// The servers of a replicated item take turns.
+    Restart {
+        #[command(flatten)]
+        target: ItemArgs,
+        /// Restarts only this resource of a service, and those after it. `flip status` has the
+        /// names.
+        resource: Option<String>,
+    },
+    /// Ends the checks and repairs of an item, so that you can work on it.
+    ///
+    /// It still fails over if its server dies or loses its lease.
+    Pause(ItemArgs),
+    /// Watches and repairs a paused item again.
+    Resume(ItemArgs),
+}
+
+#[derive(Debug, Subcommand)]
+pub enum ItemEdit {
     /// Adds an item to the end of its system's list.
     #[command(allow_missing_positional = true)]
     Add {

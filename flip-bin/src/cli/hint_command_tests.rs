@@ -43,7 +43,7 @@ fn read(words: &[String]) -> Command {
         }
         cli::CliCommand::Server(command) => edits(edit::server_edits(command)),
         cli::CliCommand::System(command) => one(edit::system_edit(command)),
-        cli::CliCommand::Item(command) => one(edit::item_edit(command)),
+        cli::CliCommand::Item(cli::ItemCommand::Edit(command)) => one(edit::item_edit(command)),
         cli::CliCommand::Unfreeze(args) => one((Edit::Unfreeze { since_ms: None }, args)),
         cli::CliCommand::Move(args) => {
             let (system, item) = args.item.split_once('/').expect("SYSTEM/ITEM");

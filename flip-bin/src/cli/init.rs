@@ -10,6 +10,7 @@ use flip_core::config::is_host_name;
 
 use super::DEFAULT_CONFIG_PATH;
 use super::values::KeyValueArg;
+use crate::shared::service::is_unit_name;
 
 #[derive(Debug, Args)]
 pub struct InitArgs {
@@ -23,8 +24,12 @@ pub struct InitArgs {
     pub arbiters: Vec<NewServerArg>,
     /// An unused address that moves between the servers. May be repeated.
     #[arg(long = "address", value_name = "IP[/PREFIX]", value_delimiter = ',', requires = "servers",
-        required_unless_present_any = ["script", "join"])]
+        required_unless_present_any = ["script", "join", "units"])]
     pub addresses: Vec<String>,
+    /// A unit of systemd that runs on one server, together with the addresses. May be repeated: the
+    /// units start in this order. The service gets the name of the last one.
+    #[arg(long = "unit", value_name = "UNIT", value_delimiter = ',', requires = "servers", value_parser = parse_unit)]
+    pub units: Vec<String>,
     /// A Lua script that starts and stops an item. It goes into the folder `scripts` beside the
     /// config. If there is no such file, you get a script to begin with.
     #[arg(long, value_name = "FILE")]
@@ -50,7 +55,7 @@ pub struct InitArgs {
     /// Writes the short file with which SERVER joins the cluster of these members. `flip server
     /// add` prints the whole command.
     #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',',
-        conflicts_with_all = ["arbiters", "addresses", "script", "checks", "witness"])]
+        conflicts_with_all = ["arbiters", "addresses", "units", "script", "checks", "witness"])]
     pub join: Vec<String>,
     /// With --join: the systems whose items the server may hold.
     #[arg(long, value_name = "LIST", value_delimiter = ',', requires = "join")]
@@ -75,6 +80,13 @@ impl InitArgs {
         let on_loopback = |(id, n): (&str, u8)| NewServerArg { id: id.into(), host: format!("127.0.0.{n}") };
         ["a", "b", "c"].into_iter().zip(1..).map(on_loopback).collect()
     }
+}
+
+fn parse_unit(text: &str) -> Result<String, String> {
+    if !is_unit_name(text) {
+        return Err("expected the name of one unit, such as nginx or srv-db.mount".to_owned());
+    }
+    Ok(text.to_owned())
 }
 
 /// The script of a new cluster.

@@ -21,7 +21,8 @@ use crate::shared::api::NewSite;
 use crate::shared::keys::KeyId;
 
 pub use edits::{
-    EditArgs, ForceArgs, FreezeArgs, ItemCommand, MoveArgs, ReloadArgs, ServerCommand, SetArgs, SystemCommand,
+    EditArgs, ForceArgs, FreezeArgs, ItemCommand, ItemEdit, MoveArgs, ReloadArgs, ServerCommand, SetArgs,
+    SystemCommand,
 };
 pub use init::{CheckArg, InitArgs, ScriptArg, WitnessArg};
 pub use values::{HostPortArg, ImportSource, KeyValueArg};
@@ -205,7 +206,7 @@ pub enum CliCommand {
     /// and `flip drain --wait 10m && reboot` no connection that ends within ten minutes, if `finish`
     /// is set for the addresses.
     Drain(DrainArgs),
-    /// Adds, changes and removes items of the running cluster.
+    /// Adds, changes, removes, stops, starts and pauses items of the running cluster.
     ///
     /// All servers apply the change and keep it when they restart. Exit code: 0 a majority of the
     /// voters has saved the change (with --local: the server that was asked), 1 refused, 2 no daemon,
@@ -265,9 +266,10 @@ pub enum CliCommand {
     /// its server. Verify that it is released first; flip does not check. Exit code: 0 done, 1
     /// refused, 2 no daemon.
     ConfirmReleased(ItemArgs),
-    /// Retries the failed hooks of an item on this server immediately.
+    /// Forgets the failures of an item on all servers, and retries its failed hooks.
     ///
-    /// Use after fixing the cause of the failure. Exit code: 0 done, 1 refused, 2 no daemon.
+    /// Use after fixing the cause. A service may then return to a server on which it has failed.
+    /// Exit code: 0 done, 1 refused, 2 no daemon.
     Retry(ItemArgs),
     /// Takes down what a killed daemon left on this host.
     ///
@@ -842,7 +844,9 @@ mod tests {
         let names = |words: &[&str]| {
             let cli = Cli::try_parse_from([&["flip", "item", "remove"], words].concat()).expect("words");
             match cli.command {
-                Some(CliCommand::Item(ItemCommand::Remove { system, item, .. })) => (system, item),
+                Some(CliCommand::Item(ItemCommand::Edit(ItemEdit::Remove { system, item, .. }))) => {
+                    (system, item)
+                }
                 other => panic!("{other:?}"),
             }
         };

@@ -19,7 +19,7 @@ use flip_core::status::Status;
 use hyper::Method;
 use serde_json::{Map, Value, json};
 
-use crate::cli::{EditArgs, HostPortArg, ItemCommand, KeyValueArg, ServerCommand, SetArgs, SystemCommand};
+use crate::cli::{EditArgs, HostPortArg, ItemEdit, KeyValueArg, ServerCommand, SetArgs, SystemCommand};
 use crate::client::{ApiClient, ClientError, EXIT_PENDING, EXIT_REFUSED};
 use crate::commands::inspect::explain_item;
 use crate::commands::output::exit_with;
@@ -30,7 +30,7 @@ use crate::shared::outcome::{Failure, Outcome};
 /// its event loop.
 const EDIT_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 
-pub fn item(command: ItemCommand) -> Outcome {
+pub fn item(command: ItemEdit) -> Outcome {
     let (mut edit, args) = item_edit(command);
     let client = ApiClient::from_args(&args.daemon)?;
 
@@ -164,15 +164,15 @@ fn add_system_to_server(running: &Listing, id: String, system: &str) -> Edit {
 
 /// Returns the edit for a command line. The item name is not resolved yet, and the system is empty
 /// if it was omitted.
-pub fn item_edit(command: ItemCommand) -> (Edit, EditArgs) {
+pub fn item_edit(command: ItemEdit) -> (Edit, EditArgs) {
     match command {
-        ItemCommand::Add { system, value, edit } => {
+        ItemEdit::Add { system, value, edit } => {
             (Edit::SetItem { system: system.unwrap_or_default(), value, new: true }, edit)
         }
-        ItemCommand::Set { system, item, settings, edit } => {
+        ItemEdit::Set { system, item, settings, edit } => {
             (Edit::ChangeItem { system, item, change: settings_to_change(settings) }, edit)
         }
-        ItemCommand::Remove { system, item, edit } => {
+        ItemEdit::Remove { system, item, edit } => {
             (Edit::RemoveItem { system: system.unwrap_or_default(), item }, edit)
         }
     }

@@ -1,12 +1,12 @@
-//! `flip confirm-released`, `flip retry`, `flip reload` and `flip announce`. Each sends one request
-//! to the daemon, and prints its answer.
+//! `flip confirm-released`, `retry`, `reload` and `announce`, and the commands of `flip item` that
+//! are no edits. Each sends one request to the daemon, and prints its answer.
 
 use std::time::Duration;
 
 use hyper::Method;
 use serde_json::Value;
 
-use crate::cli::{AnnounceArgs, ClientArgs, ItemArgs, ReloadArgs};
+use crate::cli::{AnnounceArgs, ClientArgs, ItemArgs, ItemCommand, ReloadArgs};
 use crate::client::ApiClient;
 use crate::commands::output::print_line;
 use crate::shared::api::CommandResponse;
@@ -15,6 +15,21 @@ use crate::shared::percent_encode;
 
 /// How long the dry run of a reload may take: longer than the daemon waits for it.
 const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(90);
+
+pub fn item(command: ItemCommand) -> Outcome {
+    let (action, args, resource) = match command {
+        ItemCommand::Edit(edit) => return super::edit::item(edit),
+        ItemCommand::Stop(args) => ("stop", args, None),
+        ItemCommand::Start(args) => ("start", args, None),
+        ItemCommand::Restart { target, resource } => ("restart", target, resource),
+        ItemCommand::Pause(args) => ("pause", args, None),
+        ItemCommand::Resume(args) => ("resume", args, None),
+    };
+
+    let query = resource.map(|name| format!("?resource={}", percent_encode(&name))).unwrap_or_default();
+    let path = format!("/v1/{action}/{}{query}", percent_encode(&args.item));
+    print_line(&ApiClient::from_args(&args.daemon)?.post_patiently(&path, None)?.done)
+}
 
 pub fn confirm_released(args: ItemArgs) -> Outcome {
     send_item_command(args, "confirm-released")

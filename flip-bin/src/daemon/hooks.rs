@@ -22,7 +22,7 @@ use flip_core::event::Event;
 use flip_core::hint::OperatorHint;
 use flip_core::record::Record;
 use flip_core::status::Status;
-use flip_core::{HookCall, Node, Time};
+use flip_core::{HookAction, HookCall, Node, Time};
 use flip_systems::Handle;
 use flip_systems::flip::{Program, ProgramRequest};
 use flip_systems::internal::{HookRun, clock};
@@ -30,10 +30,12 @@ use flip_systems::lua::Plugins;
 use flip_systems::lua::plugin::PluginEvent;
 use flip_systems::system::HookFuture;
 
+use super::drop_ins::DropIns;
 use super::federation::FederationHandle;
 use super::freeze_expiry;
 use super::guard::HookGuard;
 use super::host::HostMonitor;
+use super::item_commands::ItemCommands;
 use super::outages::OutageRecorder;
 use super::plugin_events::plugin_event;
 use super::pool::PoolProblems;
@@ -55,6 +57,8 @@ pub struct DaemonHooks {
     pub node: Handle,
     pub guard: HookGuard,
     pub sandbox: SandboxMonitor,
+    pub drop_ins: Option<DropIns>,
+    pub item_commands: ItemCommands,
     pub storage_problems: StorageProblems,
     pub host_monitor: HostMonitor,
     pub pool_problems: PoolProblems,
@@ -113,11 +117,16 @@ impl Program for DaemonHooks {
     }
 
     fn asked(&mut self, request: ProgramRequest) {
+        self.item_commands.handle_request(&request);
         self.recorder.handle_request(request);
     }
 
     fn config_applied(&mut self) {
         self.state.config_changed = true;
+        // A hook of the new config may begin before this turn ends.
+        if let Some(drop_ins) = &self.drop_ins {
+            drop_ins.reconfigure(&self.node.config());
+        }
     }
 
     fn wrap_hook(&mut self, node: &Node, call: &HookCall, hook: HookFuture) -> HookFuture {
@@ -126,6 +135,13 @@ impl Program for DaemonHooks {
         if !system.has_script() {
             return hook;
         }
+
+        let hook = match &self.drop_ins {
+            Some(drop_ins) if system.hooks.runs_groups && call.action == HookAction::Alive => {
+                drop_ins.before(hook)
+            }
+            _ => hook,
+        };
 
         let run = HookRun::begin();
         let hook = self.sandbox.wrap_hook(system, call, Arc::clone(&run), hook);
@@ -231,6 +247,7 @@ impl DaemonHooks {
             hints.push(outdated);
         }
         hints.extend(self.storage_problems.hints());
+        hints.extend(self.drop_ins.as_ref().and_then(DropIns::hint));
         hints.extend(self.host_monitor.hints());
         if let Some(federation) = &self.federation {
             hints.extend(federation.hints());

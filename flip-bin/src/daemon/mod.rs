@@ -14,15 +14,18 @@
 //! through `DaemonHooks` to the log, plugins, status watchers and the service manager.
 
 pub mod api;
+mod drop_ins;
 mod etcd_discovery;
 pub mod federation;
 mod freeze_expiry;
 mod guard;
 mod hooks;
 mod host;
+mod item_commands;
 mod join;
 mod outages;
 mod own_name;
+mod peers;
 mod plugin_events;
 mod pool;
 mod privileges;
@@ -65,6 +68,7 @@ use crate::shared::service::ServiceNotifier;
 use api::{AccessControl, ApiContext, TcpApiListener, UnixApiListener};
 use federation::FederationHandle;
 use hooks::{DaemonHooks, OutdatedConfig, TurnState};
+use item_commands::ItemCommands;
 use outages::OutageRecorder;
 use privileges::RetainedPrivileges;
 use reload::ConfigReloader;
@@ -292,10 +296,14 @@ impl Daemon {
         let pool_problems = pool::PoolProblems::default();
         let new_id = Arc::new(OnceLock::new());
         let guard = guard::HookGuard::new(&paths.server_dir, Arc::clone(&engine), log_format);
+        let peers = peers::Peers::new(node.clone(), &paths.server_dir);
+        let item_commands = ItemCommands { node: node.clone(), peers, engine: Arc::clone(&engine) };
         let hooks = DaemonHooks {
             node: node.clone(),
             guard: guard.clone(),
             sandbox: sandbox::SandboxMonitor::default(),
+            drop_ins: drop_ins::DropIns::start(&config),
+            item_commands: item_commands.clone(),
             storage_problems,
             host_monitor: host::HostMonitor::default(),
             pool_problems: pool_problems.clone(),
@@ -330,6 +338,7 @@ impl Daemon {
             Some(reloader),
             federation,
             Some(recorder.clone()),
+            Some(item_commands),
             pool_problems,
             status_receiver,
         );

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 
 use super::api::{ApiError, StatusResponse, UnixApiListener, json};
 use super::stop_signals::StopSignals;
+use crate::shared::api::ItemModes;
 use crate::shared::journal::{self, SyslogPriority};
 use crate::shared::service::ServiceNotifier;
 
@@ -103,7 +104,7 @@ async fn status(State(state): State<StartupApiState>) -> Response {
     status.hints.clear();
     status.hint_details.clear();
     status.add_hint(&OperatorHint::new(state.wait_reason.borrow().as_str()));
-    json::response(&StatusResponse::new(&status))
+    json::response(&StatusResponse::new(&status, ItemModes::default()))
 }
 
 async fn refuse(State(state): State<StartupApiState>) -> ApiError {

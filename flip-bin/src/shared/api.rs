@@ -1,8 +1,10 @@
 //! The requests and answers of the HTTP API that commands send and read.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flip_core::Time;
+use flip_core::config::{Config, ItemMode};
 use flip_core::internal::lease::Deadline;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -28,6 +30,66 @@ pub const MAX_RUN_BODY_BYTES: usize = 1 << 20;
 pub struct CommandResponse {
     /// The result of the command, in one line.
     pub done: String,
+}
+
+/// The items that flip does not keep running.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct ItemModes {
+    /// The mode of each item that is stopped or paused, by `system/item`.
+    pub modes: BTreeMap<String, ItemMode>,
+    /// True if `flip freeze --checks` has paused the checks and repairs of all items.
+    pub checks_paused: bool,
+}
+
+impl ItemModes {
+    pub fn of(config: &Config) -> Self {
+        let items =
+            config.systems.iter().flat_map(|system| system.items.iter().map(move |item| (system, item)));
+        let items = items.filter(|(_, item)| item.mode != ItemMode::Running && !item.retired);
+        let modes =
+            items.map(|(system, item)| (format!("{}/{}", system.name, item.name), item.mode)).collect();
+        Self { modes, checks_paused: config.checks_pause }
+    }
+
+    pub fn get(&self, system: &str, item: &str) -> ItemMode {
+        self.modes.get(&format!("{system}/{item}")).copied().unwrap_or_default()
+    }
+
+    /// Returns whether flip would notice the failure of each item that should run.
+    pub fn are_all_watched(&self) -> bool {
+        !self.checks_paused && !self.modes.values().any(|mode| *mode == ItemMode::Paused)
+    }
+}
+
+/// The resources of all services.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Resources)]
+pub struct ResourcesResponse {
+    /// By server and item, in the order of their start.
+    pub resources: Vec<ResourceStatus>,
+    /// The servers that were asked, and have not answered.
+    pub missing: Vec<String>,
+}
+
+/// One resource of a service on one server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ResourceStatus {
+    /// The item's system.
+    pub system: String,
+    /// The item's name.
+    pub item: String,
+    /// The server ID.
+    pub server: String,
+    /// The resource's name.
+    pub name: String,
+    /// `running`, `starting`, `stopping`, `stopped`, `failed`, or `pending` while somebody else
+    /// starts or stops it.
+    pub state: String,
+    /// How often it has failed since the daemon's start, or since `flip retry`.
+    pub failures: u32,
+    /// The reason of the last failure.
+    pub reason: Option<String>,
 }
 
 /// An error response.

@@ -40,6 +40,16 @@ pub fn render(why: &ItemExplanation) -> String {
     printable_lines(&out)
 }
 
+/// Like [`render`], for an item that an operator has stopped.
+pub fn render_stopped(why: &ItemExplanation) -> String {
+    let mut out = format!("{} of {}, as seen by {}\n", why.item, why.system, why.node);
+    section(&mut out, "Now", &describe_holders(why));
+    section(&mut out, "Placement", &[format!("stopped until flip item start {}", shell_operand(&why.item))]);
+    section(&mut out, "Pending", &describe_waits(why));
+    section(&mut out, "Last moves", &describe_moves(why));
+    printable_lines(&out)
+}
+
 /// Lists what an item waits for.
 pub fn describe_waits(why: &ItemExplanation) -> Vec<String> {
     let item = shell_operand(&why.item);
@@ -53,7 +63,7 @@ pub fn render_hints(status: &Status) -> String {
     printable_lines(&out)
 }
 
-fn section(out: &mut String, title: &str, lines: &[String]) {
+pub fn section(out: &mut String, title: &str, lines: &[String]) {
     if lines.is_empty() {
         return;
     }

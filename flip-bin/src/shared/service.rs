@@ -121,6 +121,12 @@ fn format_notice(notice: &SupervisorNotice) -> String {
     }
 }
 
+/// Returns whether a text names one unit of systemd, and is no pattern.
+pub fn is_unit_name(text: &str) -> bool {
+    !text.is_empty()
+        && text.chars().all(|letter| letter.is_ascii_alphanumeric() || ":_.@\\-".contains(letter))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

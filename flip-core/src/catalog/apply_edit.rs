@@ -219,7 +219,8 @@ impl CatalogTransaction {
         Ok(())
     }
 
-    /// Removes an item's home, its stay, and the mark that an operator has chosen the home.
+    /// Removes an item's home, its stay, its mode, and the mark that an operator has chosen the
+    /// home.
     pub(super) fn remove_placement_entries(
         &mut self,
         catalog: &mut Catalog,
@@ -230,6 +231,7 @@ impl CatalogTransaction {
         self.remove_if_present(catalog, HomeKey::Home { system, item }.encode(), stamp);
         self.remove_if_present(catalog, CatalogKey::stay(system, item), stamp);
         self.remove_if_present(catalog, CatalogKey::chosen(system, item), stamp);
+        self.remove_if_present(catalog, HomeKey::Mode { system, item }.encode(), stamp);
     }
 
     /// Makes the server `to` the home of an item, or sends the item home if `to` is [`HOME`].

@@ -10,6 +10,8 @@ use std::sync::Arc;
 use super::entry::{CatalogKey, CatalogRecord, HomeKey, LamportStamp};
 use super::file::FileLayerSystem;
 use super::store::Catalog;
+use crate::base::id::ItemId;
+use crate::config::ItemMode;
 
 /// The entries in effect, in listed order: those of the file, then the added ones, the oldest
 /// first.
@@ -22,19 +24,22 @@ pub(super) struct EffectiveEntries {
     pub homes: BTreeMap<(String, String), Arc<str>>,
     /// By system and item, the id of the server on which the item stays instead of going home.
     pub stays: BTreeMap<(String, String), Arc<str>>,
+    /// The items that are stopped or paused.
+    pub modes: BTreeMap<ItemId, ItemMode>,
     pub freeze: Option<Arc<str>>,
 }
 
 impl EffectiveEntries {
     /// Returns a copy that has no servers.
     pub(super) fn without_servers(&self) -> Self {
-        let Self { cluster, servers: _, systems, homes, stays, freeze } = self;
+        let Self { cluster, servers: _, systems, homes, stays, modes, freeze } = self;
         Self {
             cluster: cluster.clone(),
             servers: Vec::new(),
             systems: systems.clone(),
             homes: homes.clone(),
             stays: stays.clone(),
+            modes: modes.clone(),
             freeze: freeze.clone(),
         }
     }
@@ -106,7 +111,8 @@ impl Catalog {
         servers
     }
 
-    /// Appends the systems and items that no file has, and collects the homes and the freeze.
+    /// Appends the systems and items that no file has, and collects the homes, modes and the
+    /// freeze.
     fn append_added_entries(&self, effective: &mut EffectiveEntries) {
         let mut added: Vec<(LamportStamp, &CatalogKey, &Arc<str>)> = Vec::new();
         for (key, record) in self.records().filter(|(_, record)| self.is_in_effect(record)) {
@@ -117,6 +123,11 @@ impl Catalog {
                 }
                 Some(HomeKey::Stay { system, item }) => {
                     effective.stays.insert((system.into(), item.into()), Arc::clone(value));
+                }
+                Some(HomeKey::Mode { system, item }) => {
+                    effective
+                        .modes
+                        .extend(ItemMode::from_name(value).map(|mode| (ItemId::of(system, item), mode)));
                 }
                 Some(HomeKey::Freeze) => effective.freeze = Some(Arc::clone(value)),
                 // The mark that an operator chose a home, and free-form notes, are no part of the

@@ -2,7 +2,7 @@
 //! key's value with a Lamport stamp. If two servers write the same key, the record with the later
 //! stamp wins.
 //!
-//! Most keys stand for a part of a config file. The variant `CatalogKey::Home` has the rest: five
+//! Most keys stand for a part of a config file. The variant `CatalogKey::Home` has the rest: six
 //! kinds of runtime state, which `HomeKey` tells apart. The variant is named after the first kind,
 //! an item's home.
 
@@ -34,7 +34,7 @@ pub enum CatalogKey {
 
 /// What a [`CatalogKey::Home`] stands for.
 ///
-/// Four other kinds of entries are stored as homes, of items whose names contain a control
+/// Five other kinds of entries are stored as homes, of items whose names contain a control
 /// character. No real item has such a name, so a release that does not know a kind takes it for the
 /// home of an unknown item: it stores and replicates the entry, and otherwise ignores it. Only
 /// [`HomeKey::encode`] and [`HomeKey::decode`] use these characters.
@@ -46,6 +46,8 @@ pub(crate) enum HomeKey<'k> {
     Stay { system: &'k str, item: &'k str },
     /// The server that an operator chose as an item's home.
     Chosen { system: &'k str, item: &'k str },
+    /// The mode of an item that is stopped or paused.
+    Mode { system: &'k str, item: &'k str },
     /// The freeze of the whole cluster.
     Freeze,
     /// A note with this name, such as a promised vote.
@@ -57,25 +59,27 @@ impl<'k> HomeKey<'k> {
     const CHOSEN_SUFFIX: char = '\u{2}';
     const FREEZE_NAME: &'static str = "\u{3}";
     const NOTE_PREFIX: char = '\u{4}';
+    const MODE_SUFFIX: char = '\u{5}';
 
     pub(crate) fn encode(self) -> CatalogKey {
         let (system, name) = match self {
             Self::Home { system, item } => (system, item.to_owned()),
             Self::Stay { system, item } => (system, format!("{item}{}", Self::STAY_SUFFIX)),
             Self::Chosen { system, item } => (system, format!("{item}{}", Self::CHOSEN_SUFFIX)),
+            Self::Mode { system, item } => (system, format!("{item}{}", Self::MODE_SUFFIX)),
             Self::Freeze => ("", Self::FREEZE_NAME.to_owned()),
             Self::Note(name) => ("", format!("{}{name}", Self::NOTE_PREFIX)),
         };
         CatalogKey::Home(system.to_owned(), name)
     }
 
-    /// Returns the names of the system and the item; none if the key is not about an item.
+    /// Returns the names of the system and the item; none if the key is not about an item's place.
     pub(super) const fn item(self) -> Option<(&'k str, &'k str)> {
         match self {
             Self::Home { system, item } | Self::Stay { system, item } | Self::Chosen { system, item } => {
                 Some((system, item))
             }
-            Self::Freeze | Self::Note(_) => None,
+            Self::Mode { .. } | Self::Freeze | Self::Note(_) => None,
         }
     }
 
@@ -91,6 +95,8 @@ impl<'k> HomeKey<'k> {
             Self::Stay { system, item }
         } else if let Some(item) = name.strip_suffix(Self::CHOSEN_SUFFIX) {
             Self::Chosen { system, item }
+        } else if let Some(item) = name.strip_suffix(Self::MODE_SUFFIX) {
+            Self::Mode { system, item }
         } else {
             Self::Home { system, item: name }
         }
@@ -149,7 +155,7 @@ impl CatalogKey {
     pub fn beside_home(&self) -> Option<&str> {
         match self.as_home()? {
             HomeKey::Stay { item, .. } | HomeKey::Chosen { item, .. } => Some(item),
-            HomeKey::Home { .. } | HomeKey::Freeze | HomeKey::Note(_) => None,
+            HomeKey::Home { .. } | HomeKey::Mode { .. } | HomeKey::Freeze | HomeKey::Note(_) => None,
         }
     }
 
@@ -200,6 +206,7 @@ impl fmt::Display for CatalogKey {
                 HomeKey::Home { system, item } => write!(f, "home of {system}/{item}"),
                 HomeKey::Stay { system, item } => write!(f, "place of {system}/{item}"),
                 HomeKey::Chosen { system, item } => write!(f, "chosen home of {system}/{item}"),
+                HomeKey::Mode { system, item } => write!(f, "mode of {system}/{item}"),
                 HomeKey::Freeze => f.write_str("cluster freeze"),
                 HomeKey::Note(name) => write!(f, "note {name}"),
             },

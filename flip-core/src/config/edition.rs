@@ -174,7 +174,7 @@ pub(super) fn apply(
         }
         apply_failback_of_jobs(system, scripts, edition);
         apply_to_hooks(system, scripts, edition);
-        if ip::is_ip(system) && !is_routed {
+        if ip::has_addresses(system) && !is_routed {
             apply_tickle(&parsed.cluster.config, system, edition);
         }
     }
@@ -267,7 +267,7 @@ fn apply_tickle(shared: &[ParsedSetting], system: &mut ParsedSystem, edition: &m
 
 /// Returns whether a script of the system has the function `observe`, or is a health check.
 fn has_observe_or_check(system: &ParsedSystem, scripts: &[NamedScript]) -> bool {
-    let name = system.hooks.via.clone().unwrap_or_else(|| handlers::alive_name(system));
+    let name = system.main_script();
     let mut checks = system.checks.iter().chain(system.items.iter().flat_map(|item| &item.checks));
 
     super::scripts::has_function(&name, "observe", scripts)

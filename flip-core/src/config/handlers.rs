@@ -68,17 +68,20 @@ pub(super) fn is_run_handler(alive: &str, scripts: &[NamedScript]) -> bool {
 /// one server.
 pub(super) fn apply_default_isolation(parsed: &mut ParsedConfig, scripts: &[NamedScript]) {
     for system in &mut parsed.cluster.systems {
-        if system.given_keys.has("isolated") || !is_run_handler(&alive_name(system), scripts) {
-            continue;
+        if !system.given_keys.has("isolated") && is_run_handler(&alive_name(system), scripts) {
+            imply_drop(system);
         }
+    }
+}
 
-        system.policy.isolated = IsolationPolicy::Drop;
-        // Later messages about `drop` need a location in the file, and point at the system's name.
-        system.given_keys.add_implied("isolated", system.name.at.clone());
-        // The items have inherited the system's policy before this default was set.
-        for item in system.items.iter_mut().filter(|item| !item.given_keys.has("isolated")) {
-            item.policy.isolated = IsolationPolicy::Drop;
-        }
+/// Makes `drop` the default of a system that does not set `isolated`.
+pub(super) fn imply_drop(system: &mut ParsedSystem) {
+    system.policy.isolated = IsolationPolicy::Drop;
+    // Later messages about `drop` need a location in the file, and point at the system's name.
+    system.given_keys.add_implied("isolated", system.name.at.clone());
+    // The items have inherited the system's policy before this default was set.
+    for item in system.items.iter_mut().filter(|item| !item.given_keys.has("isolated")) {
+        item.policy.isolated = IsolationPolicy::Drop;
     }
 }
 

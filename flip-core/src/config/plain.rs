@@ -79,6 +79,7 @@ impl Item {
             placing: None,
             policy: ItemPolicy::default(),
             stay: None,
+            mode: super::ItemMode::Running,
             checks: Vec::new(),
             notify: None,
             of_pool: false,

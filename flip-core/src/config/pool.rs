@@ -218,7 +218,7 @@ fn read_service(node: &JsonNode, problems: &mut Problems) -> Option<String> {
 /// Rejects `pool` and `via` in a system whose items are not addresses.
 pub(super) fn reject_outside_ip_systems(parsed: &ParsedConfig, problems: &mut Problems) {
     for system in parsed.cluster.systems.iter().filter(|system| !ip::is_ip(system)) {
-        for key in ["pool", "via"] {
+        for key in ["pool", "via"].into_iter().filter(|key| !(system.is_services && *key == "via")) {
             let Some(at) = system.given_keys.location_of(key) else { continue };
             let message = format!("`{key}` is supported only in ip systems, not in system `{}`", system.name);
             problems.error(at, message, format!("remove `{key}`, or set `alive` to \"ip_up\""));

@@ -51,7 +51,7 @@ pub(super) fn check_witness(parsed: &ParsedConfig, problems: &mut Problems) {
         problems.error(&witness.at, message, ip::WITNESS_HELP);
     }
 
-    for system in parsed.cluster.systems.iter().filter(|system| ip::is_ip(system)) {
+    for system in parsed.cluster.systems.iter().filter(|system| ip::has_addresses(system)) {
         let mut parts = system.items.iter().flat_map(|item| &item.addresses);
         if let Some(part) = parts.find(|part| part.net.addr().to_canonical() == address) {
             let item = problems.describe_location(&part.text.at);

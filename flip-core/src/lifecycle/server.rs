@@ -68,6 +68,7 @@ pub struct StoredNodeState {
     pub longest_lease: Option<Duration>,
     pub voter_state: StoredVoterState,
     pub has_leftover_commands: bool,
+    pub bans: Vec<u8>,
 }
 
 impl StoredNodeState {
@@ -79,6 +80,7 @@ impl StoredNodeState {
         longest_lease: None,
         voter_state: StoredVoterState::Empty,
         has_leftover_commands: false,
+        bans: Vec::new(),
     };
 }
 
@@ -263,7 +265,8 @@ impl Server {
     #[must_use]
     pub fn node_setup(&self, run: NodeRun) -> NodeSetup {
         let NodeRun { mut startup, local, seed_addresses, stored, generation, wall_clock_ms, entropy } = run;
-        let StoredNodeState { mut keys, flags, longest_lease, voter_state, has_leftover_commands } = stored;
+        let StoredNodeState { mut keys, flags, longest_lease, voter_state, has_leftover_commands, bans } =
+            stored;
 
         // A program that embeds flip may accept a second key while it changes its secret. That key
         // is not in the catalog, so it comes from the program's own settings. `for_library` decides
@@ -292,7 +295,7 @@ impl Server {
             keys,
             flags,
             longest_lease,
-            host: HostSetup { has_leftover_commands, ..HostSetup::in_process() },
+            host: HostSetup { has_leftover_commands, bans, ..HostSetup::in_process() },
             is_federation: false,
         }
     }

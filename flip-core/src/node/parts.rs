@@ -86,6 +86,7 @@ impl NodeParts {
             NodeInput::Change { request, command, options } => {
                 self.on_catalog_command(request, &command, options)
             }
+            NodeInput::ItemCommand { request, item, action } => self.on_item_command(request, &item, action),
             NodeInput::ForceQuorum { request } => self.on_force_quorum(request),
             NodeInput::VouchForSeeds => self.discovery.vouch_for_seeds(),
             NodeInput::FileQueued => replica.on_file_queued(),

@@ -87,6 +87,8 @@ pub struct HostSetup {
     /// True if commands of an earlier generation may still run. No lease is released before they
     /// have ended (rule R12).
     pub has_leftover_commands: bool,
+    /// The last [`StateWrite::Bans`]; empty if there was none.
+    pub bans: Vec<u8>,
     /// The privileges that the process has kept, if it has dropped any. Edits that need more are
     /// refused.
     pub retained_privileges: Option<PrivilegePlan>,
@@ -105,6 +107,7 @@ impl HostSetup {
             is_fenced: true,
             leftovers: Vec::new(),
             has_leftover_commands: false,
+            bans: Vec::new(),
             retained_privileges: None,
             scripts: None,
             inspects_host: false,
@@ -142,6 +145,7 @@ impl Node {
             is_fenced,
             leftovers,
             has_leftover_commands,
+            bans,
             retained_privileges,
             scripts,
             inspects_host,
@@ -192,6 +196,7 @@ impl Node {
         }
 
         parts.base.leases.set_fenced(&mut parts.base.cx, is_fenced);
+        parts.items.restore_bans(&mut parts.base, &bans);
         parts.items.adopt_leftovers(&mut parts.base, &leftovers);
         Self { parts }
     }

@@ -28,6 +28,8 @@ pub struct HealthSummary<'a> {
 pub enum Headline {
     /// There is no fault.
     Healthy,
+    /// There is no known fault, but an operator has paused some item.
+    Paused,
     /// There is no fault, but an operator has left some item without a standby.
     NoStandby,
     /// All items are served, and there is a fault.
@@ -44,6 +46,7 @@ impl Headline {
     pub const fn text(self) -> &'static str {
         match self {
             Self::Healthy => "healthy",
+            Self::Paused => "paused",
             Self::NoStandby => "healthy, no standby",
             Self::Degraded => "degraded",
             Self::Isolated => "isolated",
@@ -58,8 +61,8 @@ impl<'a> HealthSummary<'a> {
     pub fn of(status: &'a Status) -> Self {
         let problems = status.problem_summary();
         let unserved: Vec<_> = status.items.iter().filter(|item| !item.is_served_or_exempt()).collect();
-        let lacks_standby =
-            status.exposed.iter().flatten().any(|exposed| exposed.by == ExposureCause::Operator);
+        let mut planned = status.exposed.iter().flatten().filter(|it| it.by == ExposureCause::Operator);
+        let lacks_standby = planned.clone().any(|exposed| !exposed.items.is_empty());
 
         let headline = if !status.has_quorum {
             Headline::Isolated
@@ -69,6 +72,8 @@ impl<'a> HealthSummary<'a> {
             Headline::Degraded
         } else if lacks_standby {
             Headline::NoStandby
+        } else if planned.next().is_some() {
+            Headline::Paused
         } else {
             Headline::Healthy
         };
@@ -98,6 +103,7 @@ impl<'a> HealthSummary<'a> {
         let headline = self.headline.text();
         match (&self.problems, &self.outlook) {
             (Some(problems), _) => format!("{headline}: {problems}"),
+            (None, Some(outlook)) if self.headline == Headline::Paused => format!("{headline}: {outlook}"),
             (None, Some(outlook)) => format!("{headline}; if one more server dies: {outlook}"),
             (None, None) => headline.to_owned(),
         }

@@ -292,6 +292,7 @@ impl SimWorld {
                 | StateWrite::LongestLease(_)
                 | StateWrite::Keys(_)
                 | StateWrite::Flags(_)
+                | StateWrite::Bans(_)
                 | StateWrite::LoadedFile(_),
             )
             | NodeOutput::Effect(

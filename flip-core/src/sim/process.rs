@@ -99,6 +99,7 @@ impl SimWorld {
             longest_lease: host.promised,
             voter_state: host.voter_state.clone(),
             has_leftover_commands: false,
+            bans: Vec::new(),
         };
         let run = DaemonRun { stored, generation, wall_clock_ms: wall, entropy: seed };
         let mut setup = match server {
@@ -644,7 +645,7 @@ impl SimWorld {
             }
             StateWrite::Catalog { id, bytes, whole } => self.store_catalog(index, id, bytes, whole),
             // Only the fleet has files that are merged.
-            StateWrite::LoadedFile(_) => {}
+            StateWrite::LoadedFile(_) | StateWrite::Bans(_) => {}
             StateWrite::VoterState(bytes) => self.store_voter_state(index, bytes),
         }
     }

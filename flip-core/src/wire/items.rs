@@ -11,6 +11,8 @@ use crate::base::codec;
 pub(crate) const ITEM_MESSAGE_VERSION: u16 = 5;
 /// The first feature version that reads [`ItemMessage::ReleaseAll`].
 pub(crate) const RELEASE_ALL_VERSION: u16 = 7;
+/// The first feature version that knows the modes of items, and the system `services`.
+pub(crate) const ITEM_MODE_VERSION: u16 = 8;
 /// The kind of an [`ItemMessage`] on the wire.
 pub(crate) const ITEM_MESSAGE_KIND: u8 = 40;
 

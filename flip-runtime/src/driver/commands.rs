@@ -38,6 +38,19 @@ impl Driver {
         self.deliver(app, NodeInput::Change { request, command, options });
     }
 
+    /// Like [`Driver::submit`], for an operator's command for one item.
+    #[doc(hidden)]
+    pub fn submit_item_command(
+        &mut self,
+        app: &mut impl EffectHandler,
+        item: String,
+        action: flip_core::internal::ItemAction,
+        reply: oneshot::Sender<Result<String, CommandFailure>>,
+    ) {
+        let request = self.register_requester(reply);
+        self.deliver(app, NodeInput::ItemCommand { request, item, action });
+    }
+
     /// Like [`Driver::submit`], for a command that carries a config file. The running config is
     /// made equal to that file.
     #[doc(hidden)]

@@ -42,13 +42,24 @@ impl StateDir {
     }
 }
 
+/// The file with the services that have failed on this server.
+pub(super) const BANS_FILE: &str = "bans";
+
 enum WriteJob {
     /// A write of the catalog, and the callback for its result.
-    Catalog { bytes: Vec<u8>, whole: bool, done: StoreCallback },
+    Catalog {
+        bytes: Vec<u8>,
+        whole: bool,
+        done: StoreCallback,
+    },
     /// The same for the voter's state.
-    VoterState { bytes: Vec<u8>, done: StoreCallback },
+    VoterState {
+        bytes: Vec<u8>,
+        done: StoreCallback,
+    },
     /// A write of the config file that was merged last.
     LoadedFile(Vec<u8>),
+    Bans(Vec<u8>),
     /// A write of the newest flags.
     Flags,
     /// Answered once all earlier jobs are done.
@@ -82,6 +93,11 @@ impl StateWriter {
     pub(crate) fn store_loaded_file(&self, bytes: Vec<u8>) {
         // The thread exits only when this writer is dropped.
         let _ = self.jobs.send(WriteJob::LoadedFile(bytes));
+    }
+
+    pub(crate) fn store_bans(&self, bytes: Vec<u8>) {
+        // The thread exits only when this writer is dropped.
+        let _ = self.jobs.send(WriteJob::Bans(bytes));
     }
 
     /// Queues a write of the flags.
@@ -147,6 +163,14 @@ impl WriteWorker {
                     tracing::warn!(
                         "cannot write {}; the next start compares the config file with an earlier one",
                         self.describe_error(LOADED_FILE, &error)
+                    );
+                }
+            }
+            WriteJob::Bans(bytes) => {
+                if let Err(error) = replace_file(&self.dir, BANS_FILE, &bytes) {
+                    tracing::warn!(
+                        "cannot write {}; after a restart, this server may not know which services have failed here",
+                        self.describe_error(BANS_FILE, &error)
                     );
                 }
             }

@@ -360,7 +360,7 @@ impl EffectHandler for EventLoop {
                 self.spawn_query(async move { Wakeup::Observed { id, present: query.await } });
             }
             Effect::InspectHost { id, inspection } => {
-                let findings = inspection::carry_out(inspection, self.checks.clone());
+                let findings = inspection::carry_out(inspection, self.checks.clone(), self.registry.engine());
                 self.spawn_query(async move { Wakeup::HostInspected { id, findings: findings.await } });
             }
             // A holder of the cluster key has a request for the embedding program.
@@ -380,6 +380,8 @@ impl EffectHandler for EventLoop {
             // `Program` has no method to store the config file that was merged last. So at each
             // start, the node merges its file as a server without stored state does.
             StateWrite::LoadedFile(_) => {}
+            // Nor has it one for bans, which then end with the process.
+            StateWrite::Bans(_) => {}
             StateWrite::VoterState(bytes) => self.program.store_voter_state(bytes, done),
         }
     }

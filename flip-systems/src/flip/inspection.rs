@@ -1,5 +1,6 @@
 //! Carries out `Effect::InspectHost`: finds what this host lacks for the items of a config that is
-//! not in use yet. It changes nothing, and runs no hook.
+//! not in use yet. It changes nothing, and runs no hook but the `preflight` of a group of
+//! resources.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,12 +16,19 @@ use crate::check::Checks;
 #[cfg(feature = "ip")]
 use crate::ip::{HostNetwork, find_addresses_in_use};
 use crate::linux::privileges::why_unreadable;
+use crate::lua::{Engine, try_out_group};
 use crate::process::spawn_error::check_executable;
 
 /// Carries out an inspection. `runner` runs the checks of the config in use.
-pub(super) async fn carry_out(inspection: HostInspection, runner: Checks) -> HostFindings {
+pub(super) async fn carry_out(
+    inspection: HostInspection,
+    runner: Checks,
+    engine: Option<Arc<Engine>>,
+) -> HostFindings {
     let HostInspection { config, items, checks, addresses } = inspection;
-    let has_trial = !checks.is_empty() || !addresses.is_empty();
+    let groups: Vec<_> =
+        items.iter().copied().filter(|at| config.systems[at.system].hooks.runs_groups).collect();
+    let has_trial = !checks.is_empty() || !addresses.is_empty() || !groups.is_empty();
 
     // Reading files, and copying a large config, would hold up the event loop.
     let inspected =
@@ -36,10 +44,20 @@ pub(super) async fn carry_out(inspection: HostInspection, runner: Checks) -> Hos
         runs.spawn(async move { run.await.err().map(|error| (check, error)) });
     }
 
+    let mut preflights = JoinSet::new();
+    for (item, engine) in groups.into_iter().zip(engine.iter().cycle()) {
+        let run = try_out_group(Arc::clone(engine), Arc::clone(&config), item);
+        preflights
+            .spawn(async move { run.await.err().map(|reason| HostProblem { item, reason, is_fatal: true }) });
+    }
+
     #[cfg(feature = "ip")]
     findings.problems.extend(find_addresses_in_use(config, addresses).await);
     while let Some(failure) = runs.join_next().await {
         findings.failed_checks.extend(failure.ok().flatten());
+    }
+    while let Some(problem) = preflights.join_next().await {
+        findings.problems.extend(problem.ok().flatten());
     }
     findings
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use flip_core::config::{Config, HANDLERS, RUN_HANDLERS, System as SystemSpec};
 
-use crate::lua::{Engine, LuaPost, LuaSystem};
+use crate::lua::{Engine, LuaPost, LuaSystem, ServiceSystem};
 use crate::run::RunSystem;
 use crate::system::bus::Bus;
 use crate::system::memory::Memory;
@@ -105,6 +105,10 @@ impl Registry {
         custom.flat_map(|(alive, down)| [alive, down]).chain(self.posts.keys().map(String::as_str))
     }
 
+    pub(super) fn engine(&self) -> Option<Arc<Engine>> {
+        self.lua.clone()
+    }
+
     /// Tells the scripts' engine where the programs of each system run.
     pub(super) fn set_contexts(&self, config: &Config) {
         if let Some(engine) = &self.lua {
@@ -125,7 +129,9 @@ impl Registry {
         }
 
         let has_script = self.lua.as_ref().is_some_and(|engine| engine.script(&system.alive).is_some());
-        if !has_script {
+        // Services with addresses are opened as a system of addresses, which their script then
+        // wraps.
+        if !has_script || wraps_addresses(system) {
             return None;
         }
 
@@ -157,18 +163,15 @@ impl Registry {
             None => Err(system.hooks.via.clone().unwrap_or_default()),
         };
 
-        let opened = opened.map_err(|name| OpenError::UnknownHandler {
-            system: system.name.clone(),
-            key,
-            name,
-            known: vec!["any script in the scripts directory".to_owned()],
-        })?;
+        let opened = opened.map_err(|name| unknown_script(system, key, name))?;
         Ok(Arc::new(opened.reporting_to(drift, assigned)))
     }
 
     /// Returns the position of a system's handler.
     pub(super) fn handler_index(&self, system: &SystemSpec) -> Result<usize, OpenError> {
-        let Some(position) = self.handlers.iter().position(|handler| handler.alive() == system.alive) else {
+        let (alive, down) =
+            if wraps_addresses(system) { HANDLERS[0] } else { (&*system.alive, &*system.down) };
+        let Some(position) = self.handlers.iter().position(|handler| handler.alive() == alive) else {
             return Err(OpenError::UnknownHandler {
                 system: system.name.clone(),
                 key: "alive",
@@ -176,7 +179,7 @@ impl Registry {
                 known: self.names().map(|(alive, _)| alive.to_owned()).collect(),
             });
         };
-        if self.handlers[position].down() == system.down {
+        if self.handlers[position].down() == down {
             return Ok(position);
         }
 
@@ -206,7 +209,10 @@ impl Registry {
         assigned: &SystemAssignment<'_>,
         drift: &Arc<Drift>,
     ) -> Result<Arc<dyn System>, OpenError> {
-        if assigned.system.hooks.via.is_some() {
+        if let Some(engine) = self.lua.as_ref().filter(|_| wraps_addresses(assigned.system)) {
+            let services = ServiceSystem::open(engine, opened, assigned, drift);
+            opened = services.map_err(|name| unknown_script(assigned.system, "via", name))?;
+        } else if assigned.system.hooks.via.is_some() && !assigned.system.hooks.gets_addresses {
             let script = self.open_lua_system(assigned, drift, "via")?;
             let removes_leftovers = assigned.system.hooks.remove_on_start && !assigned.system.trial;
             let leftover_reporter = removes_leftovers.then(|| Reporter::new(drift, assigned));
@@ -244,6 +250,16 @@ impl Registry {
         let script = LuaPost::new(self.lua.as_ref()?, name)?;
         Some(Arc::new(script))
     }
+}
+
+/// Returns whether these are services of which some have addresses.
+fn wraps_addresses(system: &SystemSpec) -> bool {
+    system.hooks.gets_addresses && system.items.iter().any(|item| item.ip.is_some())
+}
+
+fn unknown_script(system: &SystemSpec, key: &'static str, name: String) -> OpenError {
+    let known = vec!["any script in the scripts directory".to_owned()];
+    OpenError::UnknownHandler { system: system.name.clone(), key, name, known }
 }
 
 /// A handler that creates each of its systems with a function.

@@ -51,6 +51,10 @@ impl AssignedItems {
         for (position, item) in system.items.iter().enumerate() {
             let conflict = ConflictSettings::read(system, item)?;
             let Some(ip) = &item.ip else {
+                // A service need not have an address.
+                if system.hooks.gets_addresses {
+                    continue;
+                }
                 let what = "addresses (`Item::ip`)";
                 return Err(OpenError::Item { system: system.name.clone(), item: item.name.clone(), what });
             };

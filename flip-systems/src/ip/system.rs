@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::Lifetime;
-use flip_core::config::{Config, HANDLERS, Item, NotifySettings};
+use flip_core::config::{Config, Item, NotifySettings};
 use flip_core::event::Reason;
 
 use super::address::ipv6_ready::LOCAL_ROUTE_TIMEOUT;
@@ -89,7 +89,10 @@ impl Handler for Ip {
         let mut indexes = indexes.into_iter();
         let mut opened: Vec<Arc<dyn System>> = Vec::new();
         for assigned in systems {
-            let items = indexes.by_ref().take(assigned.system.items.len()).collect();
+            let items = indexes
+                .by_ref()
+                .take(assigned.system.items.iter().filter(|item| item.ip.is_some()).count())
+                .collect();
             opened.push(Arc::new(IpSystem::new(Arc::clone(&manager), items, assigned)));
         }
         Ok(OpenedSystems { systems: opened, leftovers })
@@ -139,8 +142,7 @@ pub(super) fn peers(config: &Config, bus: &Bus) -> Vec<(usize, Vec<IpAddr>)> {
 
 /// Returns whether this is an ip system in which this server takes part.
 fn is_own_ip_system(config: &Config, system: usize) -> bool {
-    // The first of the built-in handlers is `ip_up`.
-    let is_ip = config.systems.get(system).is_some_and(|spec| spec.alive == HANDLERS[0].0);
+    let is_ip = config.systems.get(system).is_some_and(|spec| spec.has_addresses());
     is_ip && config.my().systems.contains(&system)
 }
 

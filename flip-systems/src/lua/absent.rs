@@ -153,3 +153,24 @@ pub(crate) mod script {
         Err(format!("cannot load the Lua script {name}: this program was built without the `lua` feature"))
     }
 }
+
+pub(crate) enum ServiceSystem {}
+
+impl ServiceSystem {
+    pub(crate) fn open(
+        engine: &Arc<Engine>,
+        _: Arc<dyn System>,
+        _: &crate::system::SystemAssignment<'_>,
+        _: &Arc<crate::system::Drift>,
+    ) -> Result<Arc<dyn System>, String> {
+        match engine.0 {}
+    }
+}
+
+pub(crate) async fn try_out_group(
+    engine: Arc<Engine>,
+    _: Arc<Config>,
+    _: flip_core::id::ItemRef,
+) -> Result<(), String> {
+    match engine.0 {}
+}

@@ -138,6 +138,14 @@ pub(super) async fn execute(
         warn_of_ignored_failure(&context, call);
     }
 
+    // The errors of a group begin with the name of a resource, which says more than the file.
+    let result = if call.script.flags().iter().any(|flag| flag == "runs_groups") {
+        let prefix = format!("{}: ", context.file);
+        result.map_err(|error| error.strip_prefix(&prefix).map_or_else(|| error.clone(), str::to_owned))
+    } else {
+        result
+    };
+
     let wall = start.elapsed();
     let report =
         CallReport { result, wall, cpu: meter.cpu(), overrun: meter.overrun(), memory, steps: meter.steps() };

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use flip_core::config::bounds::OBSERVE_INTERVAL;
-use flip_core::internal::SCRIPT_FLAGS;
+use flip_core::internal::{DECLARES_SETTINGS, SCRIPT_FLAGS};
 use mlua::thread::ThreadStatus;
 use mlua::{Function, IntoLuaMulti, MultiValue, Table, Value};
 
@@ -47,7 +47,7 @@ pub(super) struct ScriptDeclarations {
     pub(super) observe_interval: Option<Duration>,
     /// How often it wants `preflight` to be called.
     pub(super) preflight_interval: Option<Duration>,
-    /// Those of `SCRIPT_FLAGS` that it sets.
+    /// Those of `SCRIPT_FLAGS` that it sets, and `DECLARES_SETTINGS`.
     pub(super) flags: Vec<String>,
 }
 
@@ -125,11 +125,18 @@ pub(super) fn inspect(script: &Script) -> ChunkResult {
 
     let functions = function_names(table);
     let is_set = |flag: &&str| matches!(table.raw_get(*flag), Ok(Value::Boolean(true)));
+    let settings: Option<Vec<String>> = table.raw_get("settings").ok().flatten();
+    let keys_of_flip = flip_core::config::reference::keys_at(&["items"]);
+    let leaves_keys_to_flip =
+        settings.as_ref().is_some_and(|keys| keys.iter().all(|key| !keys_of_flip.contains(&key.as_str())));
+    let flags =
+        SCRIPT_FLAGS.into_iter().filter(is_set).chain(leaves_keys_to_flip.then_some(DECLARES_SETTINGS));
+
     let declarations = ScriptDeclarations {
-        settings: table.raw_get("settings").ok().flatten(),
+        settings,
         observe_interval: interval(table, "observe_interval"),
         preflight_interval: interval(table, "preflight_interval"),
-        flags: SCRIPT_FLAGS.into_iter().filter(is_set).map(str::to_owned).collect(),
+        flags: flags.map(str::to_owned).collect(),
     };
     ChunkResult::Table { functions, declarations }
 }

@@ -6,7 +6,7 @@
 
 mod context;
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use flip_core::config::{Config, HookContext};
@@ -17,8 +17,9 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-pub(super) use self::context::EngineContext;
+pub(super) use self::context::{EngineContext, as_resource};
 use super::call::{Attempt, EntryPoint};
+use super::group::Groups;
 use super::host::{Host, Log, NullHost, TracingLog};
 use super::limits::ScriptLimits;
 use super::recording::Recording;
@@ -191,8 +192,6 @@ pub struct Engine {
     /// Set until the engine is dropped.
     runtime: Option<Runtime>,
     pub(super) shared: Arc<EngineContext>,
-    /// The scripts for new calls; running calls keep theirs.
-    scripts: RwLock<Scripts>,
     /// Signals that the scripts were replaced. The tasks that call a script's `preflight`, its test
     /// of whether this server could take an item over, then repeat that test.
     reloads: watch::Sender<()>,
@@ -221,30 +220,25 @@ impl Engine {
             .build()?;
         let context = EngineContext::new(&setup).map_err(|error| std::io::Error::other(error.to_string()))?;
 
-        Ok(Self {
-            runtime: Some(runtime),
-            shared: Arc::new(context),
-            scripts: RwLock::new(setup.scripts),
-            reloads: watch::Sender::default(),
-        })
+        Ok(Self { runtime: Some(runtime), shared: Arc::new(context), reloads: watch::Sender::default() })
     }
 
     /// Returns the current script of this name.
     #[must_use]
     pub fn script(&self, name: &str) -> Option<Arc<Script>> {
-        self.scripts.read().unwrap_or_else(PoisonError::into_inner).get(name).cloned()
+        self.shared.script(name)
     }
 
     /// Returns the current scripts.
     #[must_use]
     pub fn scripts(&self) -> Scripts {
-        self.scripts.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared.scripts.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Replaces all scripts at once. Running calls finish with the version that they began with,
     /// and plugins keep theirs ([`Plugins::reload`](super::Plugins::reload)).
     pub fn replace(&self, scripts: Scripts) {
-        *self.scripts.write().unwrap_or_else(PoisonError::into_inner) = scripts;
+        *self.shared.scripts.write().unwrap_or_else(PoisonError::into_inner) = scripts;
         self.reloads.send_replace(());
     }
 
@@ -253,6 +247,14 @@ impl Engine {
     pub fn set_contexts(&self, config: &Config) {
         let on_host = config.systems.iter().filter(|system| system.hooks.context == HookContext::Host);
         *lock(&self.shared.host_systems) = on_host.map(|system| system.name.clone()).collect();
+        self.shared.groups.configure(config);
+    }
+
+    /// Returns the state of the items that are groups of resources.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn groups(&self) -> &Groups {
+        &self.shared.groups
     }
 
     /// Returns a channel that changes whenever the scripts are replaced.

@@ -18,13 +18,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flip_core::config::{Item, System as SystemSpec};
+use flip_core::config::{Config, Item, System as SystemSpec};
 use flip_core::event::Reason;
+use flip_core::id::ItemRef;
 use flip_runtime::os::lock;
 
 use self::alive::{FinishedAddresses, alive_in_node};
 use self::caller::{CallSettings, is_eligible};
-pub(super) use self::caller::{ScriptCaller, item_arguments};
+pub(super) use self::caller::{ScriptCaller, item_arguments, main_arguments};
 use self::observe::Occasion;
 use super::call::EntryPoint;
 use super::engine::{CallReport, Engine, ScriptCall, ScriptHook, ScriptOutcome};
@@ -55,7 +56,26 @@ impl LuaSystem {
     /// # Errors
     /// The name for which the engine has no script.
     pub fn new(engine: Arc<Engine>, system: &SystemSpec, timeout: Duration) -> Result<Self, String> {
-        let via = system.hooks.via.as_ref();
+        // The script of a service has `via` as a part of its addresses.
+        let via = system.hooks.via.as_ref().filter(|_| !system.hooks.gets_addresses);
+        Self::with_scripts(engine, system, via, timeout)
+    }
+
+    /// Like [`Self::new`], with the script under `via` in any case.
+    pub(super) fn for_via(
+        engine: Arc<Engine>,
+        system: &SystemSpec,
+        timeout: Duration,
+    ) -> Result<Self, String> {
+        Self::with_scripts(engine, system, system.hooks.via.as_ref(), timeout)
+    }
+
+    fn with_scripts(
+        engine: Arc<Engine>,
+        system: &SystemSpec,
+        via: Option<&String>,
+        timeout: Duration,
+    ) -> Result<Self, String> {
         let alive = via.unwrap_or(&system.alive).clone();
         let down = via.unwrap_or(&system.down).clone();
         for name in [&alive, &down] {
@@ -71,8 +91,16 @@ impl LuaSystem {
             timeout,
             query_entry: EntryPoint::for_queries_of(system),
         };
-        let caller =
-            ScriptCaller { engine, alive, down, system: system.name.clone(), settings: settings.into() };
+        let is_service = via.is_none() && system.hooks.gets_addresses;
+        let caller = ScriptCaller {
+            engine,
+            alive,
+            down,
+            via_of_service: system.hooks.via.clone().filter(|_| is_service),
+            is_service,
+            system: system.name.clone(),
+            settings: settings.into(),
+        };
         Ok(Self {
             caller: Arc::new(caller),
             is_via: via.is_some(),
@@ -122,7 +150,11 @@ impl LuaSystem {
     /// Runs the script's `preflight` for an item; `None` if it has no such function.
     #[doc(hidden)]
     pub async fn run_preflight(&self, item: usize) -> Option<Result<(), String>> {
-        if self.caller.needs_preflight(item) { Some(self.caller.preflight(item).await) } else { None }
+        if self.caller.needs_preflight(item) {
+            Some(self.caller.preflight(item, "preflight").await)
+        } else {
+            None
+        }
     }
 
     /// Runs `alive`, `down` or `announce` for an item. A hook that is skipped makes no call, and
@@ -168,6 +200,20 @@ impl LuaSystem {
             }
         })
     }
+}
+
+/// Runs the `preflight` of a group of resources, for a config that is not in use.
+pub(crate) async fn try_out_group(
+    engine: Arc<Engine>,
+    config: Arc<Config>,
+    at: ItemRef,
+) -> Result<(), String> {
+    let system = &config.systems[at.system];
+    // A script that is not loaded yet counts as passed.
+    let Ok(opened) = LuaSystem::new(engine, system, system.hook_timeout(&config.timing)) else {
+        return Ok(());
+    };
+    opened.caller.preflight(at.item, "precheck").await
 }
 
 /// Converts a report into the result of a hook.

@@ -19,12 +19,16 @@ macro_rules! sources {
 
 const MODULES: [(&str, &str); 7] =
     sources!("library": "api", "aws_api", "encode", "ip_range", "kube_api", "queue", "xml");
-pub(super) const SCRIPTS: [(&str, &str); 7] = sources!(
-    "built_in": "aws", "hetzner_cloud", "hetzner_failover", "kubernetes", "ocf", "route53", "systemd"
+pub(super) const SCRIPTS: [(&str, &str); 9] = sources!(
+    "built_in": "aws", "hetzner_cloud", "hetzner_failover", "kubernetes", "ocf", "route53", "services_down",
+    "services_up", "systemd"
 );
 
-/// The parts of the scripts `ocf` and `systemd`. Their interface may change in any release.
-const SERVICE_MODULES: [(&str, &str); 3] = sources!("library": "ocf_agent", "resource_group", "systemd_unit");
+/// The parts of the scripts for services. Their interface may change in any release.
+const SERVICE_MODULES: [(&str, &str); 6] = sources!(
+    "library": "address_resource", "command_resource", "ocf_agent", "resource_group", "script_resource",
+    "systemd_unit"
+);
 
 /// The prefix of a name that means a built-in module, whatever the folder of scripts has.
 pub(super) const BUILT_IN_PREFIX: &str = "@flip/";

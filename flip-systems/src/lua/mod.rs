@@ -25,6 +25,7 @@ mod call;
 mod dry_run;
 mod engine;
 mod errors;
+pub(crate) mod group;
 mod handler;
 pub mod host;
 mod json;
@@ -54,5 +55,7 @@ pub use plugin::Plugins;
 pub use post_and_checks::{LuaChecks, LuaPost};
 pub use script::{Script, Scripts};
 
+pub(crate) use self::group::ServiceSystem;
+pub(crate) use self::handler::try_out_group;
 pub use crate::aliases::lua::*;
 pub use crate::system::program_hooks::reason;

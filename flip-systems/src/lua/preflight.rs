@@ -84,7 +84,7 @@ async fn run_periodically(caller: Arc<ScriptCaller>, reporter: Reporter, item: u
     let mut last_result = Ok(());
 
     loop {
-        let result = caller.preflight(item).await;
+        let result = caller.preflight(item, "preflight").await;
         if result != last_result {
             log_result(&caller, item, &result);
         }

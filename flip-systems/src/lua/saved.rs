@@ -9,13 +9,13 @@ use std::time::Duration;
 use flip_core::Lifetime;
 use flip_core::config::{Config, Executable, HookContext, System};
 use flip_core::event::Reason;
-use flip_core::id::ItemRef;
+use flip_core::id::{ItemId, ItemRef};
 use flip_runtime::os::lock;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::call::EntryPoint;
-use super::handler::{hook_result, item_arguments};
+use super::handler::{hook_result, main_arguments};
 use super::library::Source;
 use super::{
     Engine, EngineSetup, Script, ScriptCall, ScriptHook, ScriptLimits, ScriptOutcome, Scripts, reason,
@@ -73,8 +73,12 @@ impl SavedEngine {
         let setup = EngineSetup { siblings: self.siblings, scripts, limits, ..EngineSetup::new(&self.node) };
         let engine = Engine::new(setup)?;
 
-        let on_host = items.filter(|item| item.context == HookContext::Host);
-        lock(&engine.shared.host_systems).extend(on_host.map(|item| item.system.clone()));
+        for item in items {
+            if item.context == HookContext::Host {
+                lock(&engine.shared.host_systems).insert(item.system.clone());
+            }
+            engine.groups().with(item.id(), |group| group.notes.clone_from(&item.notes));
+        }
         Ok(engine)
     }
 }
@@ -94,6 +98,10 @@ pub struct SavedItem {
     /// The argument `item` of each call.
     arguments: Vec<Option<Map<String, Value>>>,
     hooks: SavedHooks,
+    /// What the script of a group of resources has noted, such as the resources that it has
+    /// started.
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    notes: Map<String, Value>,
 }
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -116,7 +124,8 @@ impl SavedHooks {
         }
 
         let script_with = |hook, name| {
-            let script = engine.script(hooks.via.as_ref().unwrap_or(name))?;
+            let script =
+                engine.script(hooks.via.as_ref().filter(|_| !hooks.gets_addresses).unwrap_or(name))?;
             script.has(hook).then(|| script.name.clone())
         };
         Some(Self::Scripts {
@@ -141,8 +150,18 @@ impl SavedItem {
             context: system.hooks.context,
             token,
             config: system.config.clone(),
-            arguments: item_arguments(item),
+            arguments: main_arguments(system, item),
+            notes: engine.groups().notes(item.id),
         })
+    }
+
+    /// Follows a hook of its script, which may have noted something.
+    pub fn update_notes(&mut self, engine: &Engine) {
+        self.notes = engine.groups().notes(self.id());
+    }
+
+    fn id(&self) -> ItemId {
+        ItemId::of(&self.system, &self.name)
     }
 
     /// Returns whether it has the hook `observe`.

@@ -18,7 +18,7 @@ use serde_json::{Map, Value};
 use super::call::settings_of_script;
 use super::dry_run::DryRun;
 use super::errors::{describe_error, returned_reason};
-use super::handler::item_arguments;
+use super::handler::{item_arguments, main_arguments};
 use super::json;
 use super::library;
 use super::meter::StopReason;
@@ -136,7 +136,13 @@ fn call_validate_config(
 
     let items = lua.create_table()?;
     for item in system.items.iter().filter(|item| !item.retired) {
-        for entry in item_arguments(item) {
+        // The script under `via` of a service hears only of addresses.
+        let entries = match (system.hooks.via.as_ref() == Some(&script.name), &item.ip) {
+            (true, Some(_)) => item_arguments(item),
+            (true, None) => Vec::new(),
+            (false, _) => main_arguments(system, item),
+        };
+        for entry in entries {
             let mut entry = entry.unwrap_or_default();
             entry.insert("name".into(), item.name.clone().into());
             items.raw_push(json::object(lua, &entry, meter)?)?;

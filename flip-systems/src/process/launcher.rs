@@ -10,9 +10,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use flip_core::CheckFault;
 use flip_core::config::{HookContext, System};
 use flip_core::internal::shell_quote;
 use flip_runtime::os::describe_os_error;
+
+use super::external;
 
 /// Has the socket of each `flip-host@SYSTEM`. Only root can add one.
 const HOST_SOCKET_DIR: &str = "/run/flip-host";
@@ -110,6 +113,20 @@ impl Launcher {
             _ => format!("cannot reach {unit}: {}", describe_os_error(error)),
         }
     }
+}
+
+/// Runs a program where the hooks of a system with this `context` run theirs.
+///
+/// # Errors
+/// One line on why it has not started, or has failed.
+pub async fn run_in_context(
+    system: &str,
+    context: HookContext,
+    program: &str,
+    args: &[String],
+) -> Result<(), String> {
+    let result = Launcher::new(system, context).scope(external::run(program, args, &[], "")).await;
+    result.map(drop).map_err(CheckFault::text)
 }
 
 /// Escapes a name as `systemd-escape` does.

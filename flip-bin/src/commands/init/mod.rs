@@ -101,6 +101,12 @@ fn refuse_misuse(args: &InitArgs) -> Result<()> {
     if args.witness.is_some() && !is_pair(args) {
         bail!("--witness is only for two servers without an arbiter; with more, a majority decides");
     }
+    if !args.units.is_empty() && args.servers.len() + args.arbiters.len() == 2 {
+        bail!(
+            "a service must never run twice, and two servers cannot tell a dead peer from a cut cable. Add a \
+             third that only votes: any small host will do (--arbiter)"
+        );
+    }
     if args.interface.is_some() && args.addresses.is_empty() && args.join.is_empty() {
         bail!("--interface is only for a cluster with an --address");
     }

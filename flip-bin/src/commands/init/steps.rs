@@ -70,6 +70,15 @@ pub(super) fn after_init(
     }
 
     let mut steps = Zeroizing::new(String::new());
+    if !args.units.is_empty() && args.key_file.is_none() {
+        let units: Vec<_> = args.units.iter().rev().map(|unit| shell_quote(unit)).collect();
+        steps.push_str(&format!(
+            "\nOnly flip may start the service. On each server that may run it, first type:\n\n  \
+             sudo systemctl disable --now {}\n",
+            units.join(" ")
+        ));
+    }
+
     let me = (!bundle.elsewhere).then(|| bundle.config.my().id.as_str());
     if me.is_some() {
         steps.push_str(&format!("\nStart flip on this server:\n\n  {}\n", start_command(&config)));
@@ -121,6 +130,9 @@ fn command_on_others(args: &InitArgs, witness: Option<WitnessArg>) -> InitComman
     }
     if !args.addresses.is_empty() {
         command.add("--address", args.addresses.join(","));
+    }
+    if !args.units.is_empty() {
+        command.add("--unit", args.units.join(","));
     }
     if let Some(script) = &args.script {
         command.add("--script", format!("{}.lua", script.name));

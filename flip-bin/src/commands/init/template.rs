@@ -87,9 +87,32 @@ fn servers(args: &InitArgs, systems: &[CommentedEntry]) -> CommentedJson {
 
 fn systems(args: &InitArgs) -> Vec<CommentedEntry> {
     let addresses = (!args.addresses.is_empty()).then(|| CommentedEntry::new("ip", address_system(args)));
+    // The addresses belong to the service, if there is one.
+    let service = args.units.last().map(|last| CommentedEntry::new("services", service_system(args, last)));
     let script =
         args.script.as_ref().map(|script| CommentedEntry::new(&script.name, script_system(args, script)));
-    addresses.into_iter().chain(script).collect()
+    service.or(addresses).into_iter().chain(script).collect()
+}
+
+fn service_system(args: &InitArgs, last_unit: &str) -> CommentedJson {
+    let name = last_unit.split(['@', '.']).find(|part| !part.is_empty()).unwrap_or(last_unit);
+    let group: Vec<_> = args.units.iter().map(|unit| json!({ "unit": unit })).collect();
+    let mut item = json!({ "name": name, "group": group });
+    match &args.addresses[..] {
+        [] => {}
+        [address] => item["ip"] = json!(address),
+        addresses => item["ip"] = json!(addresses),
+    }
+    if !args.checks.is_empty() {
+        item["checks"] = checks(args);
+    }
+
+    let why = "Each service runs on one server, and never on two. Its `group` starts in order, and then it gets its `ip`.";
+    let mut keys = vec![plain("data", json!([item]), why)];
+    if let Some(interface) = args.interface.as_ref().filter(|name| *name != AUTO) {
+        keys.push(plain("config", json!({ "interface": interface }), "The interface for the addresses."));
+    }
+    CommentedJson::Object(keys)
 }
 
 fn script_system(args: &InitArgs, script: &ScriptArg) -> CommentedJson {

@@ -9,6 +9,7 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use flip_core::config::ItemMode;
 use flip_core::plan::{Plan, WhatIf};
 use flip_core::status::Status;
 use flip_core::why::ItemExplanation;
@@ -19,12 +20,13 @@ use serde_json::{Value, json};
 use crate::cli::{ClientArgs, EventsArgs, HoldsArgs, InspectArgs, OutagesArgs, PlanArgs, WhyArgs};
 use crate::client::{ApiClient, ClientError, REQUEST_TIMEOUT, parse_response};
 use crate::commands::output::{daemon_lost, print, print_line};
+use crate::commands::status::details::{ItemDetails, describe_failures};
 use crate::commands::status::table::{items_table, members_table};
 use crate::commands::table::{TableCell, use_colour, write_table};
 use crate::shared::explain;
 use crate::shared::outcome::Outcome;
-use crate::shared::percent_encode;
 use crate::shared::status_queries::active_servers;
+use crate::shared::{percent_encode, printable};
 
 /// The exit code if this server does not hold the item.
 const EXIT_NOT_HELD: u8 = 1;
@@ -40,11 +42,13 @@ pub fn members(args: &InspectArgs) -> Outcome {
 }
 
 pub fn items(args: &InspectArgs) -> Outcome {
-    let status: Status = ApiClient::from_args(&args.daemon)?.get("/v1/status")?;
+    let client = ApiClient::from_args(&args.daemon)?;
+    let line = client.get_text("/v1/status")?;
+    let status: Status = parse_response(&line)?;
     if args.json {
         return print_line(&serde_json::to_string(&status.items)?);
     }
-    print_table(&items_table(&status, Duration::ZERO))
+    print_table(&items_table(&status, &ItemDetails::fetch(&client, &line), Duration::ZERO))
 }
 
 pub fn why(args: &WhyArgs) -> Outcome {
@@ -55,8 +59,21 @@ pub fn why(args: &WhyArgs) -> Outcome {
     }
     let why: ItemExplanation = parse_response(&line)?;
     // A problem of the server may be the reason, so its hints are shown for every item.
-    let status: Status = client.get("/v1/status")?;
-    print(&(explain::render(&why) + &explain::render_hints(&status)))
+    let line = client.get_text("/v1/status")?;
+    let status: Status = parse_response(&line)?;
+    let details = ItemDetails::fetch(&client, &line);
+
+    let mut text = explain::render(&why);
+    if details.modes.get(&why.system, &why.item) == ItemMode::Stopped {
+        // All else would only say that no server may have it.
+        text = explain::render_stopped(&why);
+    }
+    let resources = details.resources_of(&why.system, &why.item).map(|resource| {
+        let failures = describe_failures(resource).map(|text| format!("; {text}")).unwrap_or_default();
+        printable(&format!("{} on {}: {}{failures}", resource.name, resource.server, resource.state))
+    });
+    explain::section(&mut text, "Resources", &Vec::from_iter(resources));
+    print(&(text + &explain::render_hints(&status)))
 }
 
 /// Asks the daemon why an item is where it is. `item` is a name, an address or SYSTEM/NAME.

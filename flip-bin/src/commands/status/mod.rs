@@ -1,5 +1,6 @@
 //! `flip status`: gets the status of a daemon and shows it.
 
+pub mod details;
 pub mod table;
 mod vippy;
 
@@ -10,6 +11,7 @@ use std::time::{Duration, Instant};
 use flip_core::internal::HealthSummary;
 use flip_core::status::{HealthLevel, Status};
 use flip_core::time::format_duration;
+use serde_json::{Map, Value, json};
 
 use crate::cli::StatusArgs;
 use crate::client::{ApiClient, next_status, parse_response};
@@ -17,6 +19,7 @@ use crate::commands::output::{exit_with, print, print_line};
 use crate::commands::table::use_colour;
 use crate::shared::outcome::{Failure, Outcome};
 use crate::shared::printable;
+use details::ItemDetails;
 use table::render;
 
 /// The exit code of a Nagios plugin that could not find out.
@@ -53,7 +56,17 @@ fn fetch(args: &StatusArgs) -> Result<(String, Status), Failure> {
 
 /// Prints a status as JSON, which is `line`, or as tables.
 fn show(args: &StatusArgs, line: String, status: &Status) -> Outcome {
-    print(&if args.json { line } else { render(status, Duration::ZERO, use_colour(), args.verbose) })
+    let details = ItemDetails::fetch(&ApiClient::from_args(&args.daemon)?, &line);
+    if !args.json {
+        return print(&render(status, &details, Duration::ZERO, use_colour(), args.verbose));
+    }
+    if details.resources.is_empty() {
+        return print(&line);
+    }
+
+    let mut object: Map<String, Value> = parse_response(&line)?;
+    object.insert("resources".to_owned(), json!(details.resources));
+    print_line(&serde_json::to_string(&object)?)
 }
 
 /// Acts as a Nagios plugin: one line on standard output, also for an error.
@@ -114,22 +127,26 @@ fn wait_until_safe(args: &StatusArgs, limit: Duration) -> Outcome {
 /// grow.
 fn watch(client: &ApiClient, args: &StatusArgs) -> Outcome {
     let inbox = client.watch_status()?;
-    let redraw = io::stdout().is_terminal() && !args.json;
-    let mut shown: Option<(Status, Instant)> = None;
+    let redraw = io::stdout().is_terminal();
+    let mut shown: Option<(Status, ItemDetails, Instant)> = None;
     let lost = "the daemon has exited, or the connection was lost";
     loop {
         if let Some(json) = next_status(&inbox, Duration::from_secs(1), lost)? {
-            let status = parse_response(&json)?;
             if args.json {
                 print_line(&json)?;
-            } else if !redraw {
-                print_line(&render(&status, Duration::ZERO, use_colour(), args.verbose))?;
+                continue;
             }
-            shown = Some((status, Instant::now()));
+
+            let (status, details) = (parse_response(&json)?, ItemDetails::fetch(client, &json));
+            if !redraw {
+                print_line(&render(&status, &details, Duration::ZERO, use_colour(), args.verbose))?;
+            }
+            shown = Some((status, details, Instant::now()));
         }
-        if redraw && let Some((status, at)) = &shown {
+        if redraw && let Some((status, details, at)) = &shown {
             // Moves to the top, draws the table, and clears the rest of a longer one.
-            let table = render(status, at.elapsed(), use_colour(), args.verbose).replace('\n', "\x1b[K\n");
+            let table =
+                render(status, details, at.elapsed(), use_colour(), args.verbose).replace('\n', "\x1b[K\n");
             print(&format!("\x1b[H{table}\x1b[J"))?;
         }
     }

@@ -17,6 +17,7 @@ use flip_core::status::{
     Status,
 };
 
+use super::details::ItemDetails;
 use crate::commands::output::pluralize;
 use crate::commands::table::{
     DIM, GREEN, RED, TableCell, YELLOW, colourize, header_row, plain_row, write_table,
@@ -32,9 +33,9 @@ const DETAIL_COLUMNS: std::ops::Range<usize> = 4..6;
 
 /// Formats the whole status, which was fetched `age` ago. Ends with a line feed. Unless `verbose`,
 /// it leaves out what nobody has to act on.
-pub fn render(status: &Status, age: Duration, colour: bool, verbose: bool) -> String {
+pub fn render(status: &Status, details: &ItemDetails, age: Duration, colour: bool, verbose: bool) -> String {
     let mut out = String::new();
-    write_summary(&mut out, status, colour, verbose);
+    write_summary(&mut out, status, details, colour, verbose);
 
     // Without a quorum the hints come before the tables, because the tables show little and a hint
     // has the cause, such as the removal of this server. Otherwise the hints follow the tables.
@@ -62,7 +63,7 @@ pub fn render(status: &Status, age: Duration, colour: bool, verbose: bool) -> St
 
     if !status.items.is_empty() {
         out.push('\n');
-        write_table(&mut out, &items_table(status, age), colour);
+        write_table(&mut out, &items_table(status, details, age), colour);
     }
     if let Some(federation) = status.federation.as_ref().filter(|federation| federation.sites.len() > 1) {
         out.push('\n');
@@ -88,7 +89,7 @@ pub fn render(status: &Status, age: Duration, colour: bool, verbose: bool) -> St
 }
 
 /// Appends the first lines: the health of the cluster, and the reasons for it.
-fn write_summary(out: &mut String, status: &Status, colour: bool, verbose: bool) {
+fn write_summary(out: &mut String, status: &Status, details: &ItemDetails, colour: bool, verbose: bool) {
     let summary = HealthSummary::of(status);
     let verdict = colourize(summary.headline.text(), Some(headline_style(summary.headline)), colour);
     let quorum = if status.has_quorum {
@@ -109,15 +110,16 @@ fn write_summary(out: &mut String, status: &Status, colour: bool, verbose: bool)
         let _ = writeln!(out, "next: {}", printable(remedy));
     }
     if let Some(outlook) = &summary.outlook {
-        let _ = writeln!(out, "if one more server dies: {}", printable(outlook));
+        let lead = if summary.headline == Headline::Paused { "because" } else { "if one more server dies:" };
+        let _ = writeln!(out, "{lead} {}", printable(outlook));
     }
-    let _ = writeln!(out, "level: {}", describe_level(&summary, colour));
+    let _ = writeln!(out, "level: {}", describe_level(&summary, details.modes.are_all_watched(), colour));
 }
 
 pub const fn headline_style(headline: Headline) -> &'static str {
     match headline {
         Headline::Healthy => GREEN,
-        Headline::NoStandby | Headline::Degraded => YELLOW,
+        Headline::Paused | Headline::NoStandby | Headline::Degraded => YELLOW,
         Headline::Isolated | Headline::NotServed => RED,
     }
 }
@@ -127,9 +129,12 @@ fn is_notable(member: &MemberStatus) -> bool {
     member.state != MemberState::Up || member.drained || member.older_release || !member.inactive.is_empty()
 }
 
-fn describe_level(summary: &HealthSummary, colour: bool) -> String {
+fn describe_level(summary: &HealthSummary, are_all_watched: bool, colour: bool) -> String {
     let level = summary.level;
     let (style, meaning) = match level {
+        HealthLevel::Ok | HealthLevel::Warning if !are_all_watched => {
+            (YELLOW, "flip would not notice the failure of a paused item")
+        }
         HealthLevel::Ok => (GREEN, "served, and able to fail over"),
         HealthLevel::Warning => (YELLOW, "served, but another failure may cause an outage"),
         _ if summary.headline == Headline::Isolated => (RED, "this server cannot tell whether all is served"),
@@ -448,8 +453,8 @@ hint: datagrams from 192.0.2.9 do not open
 
 catalog: config file version 3 (00c0ffee00c0ffee), 1 edit, 2 not yet saved on all servers
 ";
-        assert_eq!(render(&status, Duration::ZERO, false, true), expected);
-        let coloured = render(&status, Duration::ZERO, true, false);
+        assert_eq!(render(&status, &ItemDetails::default(), Duration::ZERO, false, true), expected);
+        let coloured = render(&status, &ItemDetails::default(), Duration::ZERO, true, false);
         assert!(!coloured.contains("GENERATION") && !coloured.contains("00c0ffee"), "{coloured}");
         assert!(coloured.contains("\x1b[33msuspect\x1b[0m"), "{coloured}");
     }

@@ -1,5 +1,6 @@
 //! Draws `flip top`, for a terminal of 80 columns and 24 lines or more.
 
+use flip_core::config::ItemMode;
 use flip_core::event::ItemState;
 use flip_core::internal::HealthSummary;
 use flip_core::status::{FederationStatus, ItemStatus, MemberStatus, SiteStatus, Status};
@@ -10,7 +11,7 @@ use ratatui::style::{Color, Modifier, Style, Stylize};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Cell, Clear, List, ListState, Paragraph, Row, Table, TableState, Wrap};
 
-use super::model::{CommandAnswer, EventLine, TopModel, TopPane, TopPopup};
+use super::model::{CommandAnswer, EventLine, TopModel, TopPane, TopPopup, TopRequest};
 use crate::commands::status::table::{self, describe_trial, format_loss};
 use crate::commands::table::{GREEN, RED, YELLOW};
 use crate::shared::durations::format_millis;
@@ -224,7 +225,7 @@ fn suspect_line(member: &MemberStatus) -> Option<Line<'static>> {
 }
 
 fn draw_items(frame: &mut Frame, model: &TopModel, area: Rect) {
-    let rows = model.items().map(item_row);
+    let rows = model.items().map(|item| item_row(item, model.modes.get(&item.system, &item.item)));
     let widths = [Length(10), Fill(2), Fill(1), Length(10), Length(11), Fill(2)];
     let names = ["SYSTEM", "ITEM", "HOLDER", "STATE", "SINCE", "NOTES"];
     let header = Row::new(names).style(header_style(TopPane::Items, model));
@@ -244,7 +245,7 @@ const fn state_rank(state: ItemState) -> u8 {
 }
 
 /// Returns the row of an item, with its holder or the server that is closest to holding it.
-fn item_row(item: &ItemStatus) -> Row<'static> {
+fn item_row(item: &ItemStatus, mode: ItemMode) -> Row<'static> {
     // `outside` names the host that has an item without flip.
     if item.trial {
         let holder = item.outside.as_deref().unwrap_or("-");
@@ -255,6 +256,10 @@ fn item_row(item: &ItemStatus) -> Row<'static> {
     let closest = item.holders.iter().min_by_key(|holder| state_rank(holder.state));
     let shown = closest.filter(|holder| holder.state != ItemState::Standby);
     let (state, colour) = match shown {
+        Some(holder) if holder.state == ItemState::Active && mode == ItemMode::Paused => {
+            (mode.name(), Color::Yellow)
+        }
+        None if mode == ItemMode::Stopped => (mode.name(), Color::Yellow),
         Some(holder) => (holder.state.name(), colour_of(table::item_style(holder.state))),
         None if item.outside.is_some() => ("outside", Color::Green),
         None => ("nowhere", Color::Red),
@@ -364,12 +369,13 @@ fn draw_popup(frame: &mut Frame, popup: &TopPopup, model: &TopModel) {
             let text = Paragraph::new(text.as_str()).wrap(Wrap { trim: false }).scroll((*scroll, 0));
             frame.render_widget(text.block(framed(title)), area);
         }
-        TopPopup::Confirm { question, .. } => {
+        TopPopup::Confirm { question, request } => {
+            let title = if let TopRequest::Item { action, .. } = request { action } else { "drain" };
             let area = clear_popup_area(frame, 2);
             let keys = Line::from("y or enter: yes   any other key: no").dark_gray();
             let lines = vec![Line::from(question.as_str()), keys];
             let paragraph = Paragraph::new(lines).wrap(Wrap { trim: false });
-            frame.render_widget(paragraph.block(framed("drain")), area);
+            frame.render_widget(paragraph.block(framed(title)), area);
         }
         TopPopup::Choose { item, servers, selected, .. } => {
             let area = clear_popup_area(frame, clamp_lines(servers.len(), u16::MAX).max(1));

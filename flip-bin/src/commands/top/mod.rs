@@ -29,6 +29,7 @@ use serde_json::{Value, json};
 use crate::cli::ClientArgs;
 use crate::client::{ApiClient, ClientError, REQUEST_TIMEOUT, parse_response};
 use crate::commands::inspect;
+use crate::shared::api::ItemModes;
 use crate::shared::explain;
 use crate::shared::outcome::{Failure, Outcome};
 use crate::shared::percent_encode;
@@ -41,8 +42,16 @@ const RESPONSE_DISPLAY_PERIOD: Duration = Duration::from_secs(8);
 /// How often the round-trip times and the packet loss are fetched.
 const ESTIMATES_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
+#[derive(Deserialize)]
+struct StatusUpdate {
+    #[serde(flatten)]
+    modes: ItemModes,
+    #[serde(flatten)]
+    status: Status,
+}
+
 enum TopMessage {
-    Status(Box<Status>),
+    Status(Box<StatusUpdate>),
     Estimates(Vec<MemberStatus>),
     Event(Box<Record>),
     /// The daemon does not answer, for this reason.
@@ -103,7 +112,10 @@ fn run_event_loop(
         // All waiting messages are drawn together.
         for message in first.into_iter().chain(inbox.try_iter()) {
             match message {
-                TopMessage::Status(status) => model.set_status(*status),
+                TopMessage::Status(update) => {
+                    model.modes = update.modes;
+                    model.set_status(update.status);
+                }
                 TopMessage::Estimates(members) => model.set_estimates(&members),
                 TopMessage::Event(record) => model.push_record(&record),
                 TopMessage::Disconnected(why) => model.connection_error = Some(why),
@@ -230,6 +242,10 @@ fn send_request(client: &ApiClient, request: &TopRequest) -> Result<TopMessage, 
         TopRequest::Why { system, item } => {
             let why = inspect::explain_item(client, &format!("{system}/{item}"))?;
             return Ok(TopMessage::Why { title: format!("why {item}"), text: explain::render(&why) });
+        }
+        TopRequest::Item { action, item } => {
+            let response = client.post_patiently(&format!("/v1/{action}/{}", percent_encode(item)), None)?;
+            return Ok(TopMessage::Response(CommandAnswer::Done(response.done)));
         }
         TopRequest::Drain(server) => format!("/v1/drain/{}", percent_encode(server)),
         TopRequest::Undrain(server) => format!("/v1/undrain/{}", percent_encode(server)),

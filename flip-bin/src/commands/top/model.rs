@@ -4,11 +4,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use flip_core::config::ItemMode;
 use flip_core::record::Record;
 use flip_core::status::{ItemStatus, MemberStatus, Status};
 use ratatui::crossterm::event::KeyCode;
 
 use crate::commands::inspect::format_time_of_day;
+use crate::shared::api::ItemModes;
 use crate::shared::status_queries::active_servers;
 
 /// The number of events that are kept for scrolling.
@@ -43,10 +45,22 @@ pub enum TopPopup {
 pub enum TopRequest {
     Drain(String),
     Undrain(String),
-    Move { system: String, item: String, to: String },
-    Why { system: String, item: String },
+    Move {
+        system: String,
+        item: String,
+        to: String,
+    },
+    Why {
+        system: String,
+        item: String,
+    },
     Announce(String),
     Retry(String),
+    /// A command of `flip item`, for `SYSTEM/NAME`.
+    Item {
+        action: &'static str,
+        item: String,
+    },
 }
 
 /// The effect of a key.
@@ -74,6 +88,7 @@ pub struct EventLine {
 #[derive(Debug, Default)]
 pub struct TopModel {
     pub status: Option<Status>,
+    pub modes: ItemModes,
     /// The events, newest last.
     pub events: VecDeque<EventLine>,
     /// The sequence number and the time of the daemon's latest event.
@@ -199,6 +214,7 @@ impl TopModel {
                     item: item.item.clone(),
                 });
             }
+            KeyCode::Char(key @ ('s' | 'R' | 'p')) => return self.operate_selected_item(key),
             KeyCode::Char('m') => self.open_move_popup(),
             // These two commands accept no system, and apply to all items of that name.
             KeyCode::Char('a') => {
@@ -277,6 +293,23 @@ impl TopModel {
         KeyEffect::Nothing
     }
 
+    fn operate_selected_item(&mut self, key: char) -> KeyEffect {
+        let Some(item) = self.selected_item() else { return KeyEffect::Nothing };
+        let name = &item.item;
+        let (action, question) = match (key, self.modes.get(&item.system, name)) {
+            ('s', ItemMode::Stopped) => ("start", None),
+            ('s', _) => ("stop", Some(format!("Stop {name} until it is started again?"))),
+            ('p', ItemMode::Paused) => ("resume", None),
+            ('p', _) => ("pause", None),
+            _ => ("restart", Some(format!("Stop {name}, and start it again?"))),
+        };
+
+        let request = TopRequest::Item { action, item: format!("{}/{name}", item.system) };
+        let Some(question) = question else { return KeyEffect::Send(request) };
+        self.popup = Some(TopPopup::Confirm { question, request });
+        KeyEffect::Nothing
+    }
+
     fn open_move_popup(&mut self) {
         let Some(item) = self.selected_item() else { return };
         let active = active_servers(&item.holders);
@@ -336,6 +369,9 @@ m           move this item to another server
 d           drain this server, or undrain it
 a           announce this item again, if this host holds it
 r           retry the failed hooks of this item
+s           stop this item, or start it
+R           restart this item
+p           pause this item, or resume it
 q           quit";
     TopPopup::Text { title: "keys".to_owned(), text: text.to_owned(), scroll: 0 }
 }

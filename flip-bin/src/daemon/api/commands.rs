@@ -46,7 +46,7 @@ pub async fn await_change(
 }
 
 /// Responds with `done`, and passes it to the guard for the audit event.
-fn command_response(done: String) -> Response {
+pub fn command_response(done: String) -> Response {
     AuditResult(Ok(done.clone())).attach(json::response(&CommandResponse { done }))
 }
 
@@ -120,14 +120,19 @@ pub async fn confirm_released(State(api): State<ApiState>, PathName(item): PathN
     run_command(&api, Command::ConfirmReleased { item }).await
 }
 
-/// Runs the failed hooks of an item on this server again.
+/// Forgets the failures of an item on all servers, and runs its failed hooks again.
 #[utoipa::path(
     post, path = "/v1/retry/{item}", tag = "operate",
     params(("item" = String, Path, description = "the name or an address of the item")),
     responses((status = 200, body = CommandResponse, description = "the command result"), ErrorResponses),
 )]
 pub async fn retry(State(api): State<ApiState>, PathName(item): PathName) -> ApiResult {
-    run_command(&api, Command::Retry { item }).await
+    match &api.item_commands {
+        Some(commands) => {
+            await_change(NODE_RESPONSE_TIMEOUT, async { Some(commands.retry(&item).await) }).await
+        }
+        None => run_command(&api, Command::Retry { item }).await,
+    }
 }
 
 /// Announces an item of this server again.

@@ -24,6 +24,7 @@ mod events;
 mod explain;
 mod guard;
 mod health;
+mod item_commands;
 pub mod json;
 mod link;
 mod listen;
@@ -58,6 +59,7 @@ pub use status::{PublishedStatus, StatusResponse};
 use self::access::ClientRole;
 use self::link::endpoints;
 use super::federation::FederationHandle;
+use super::item_commands::ItemCommands;
 use super::outages::OutageRecorder;
 use super::pool::PoolProblems;
 use super::reload::ConfigReloader;
@@ -85,6 +87,8 @@ pub struct ApiContext {
     federation: Option<FederationHandle>,
     /// `None` for a site's node in a federation.
     recorder: Option<OutageRecorder>,
+    /// `None` for a site's node in a federation.
+    item_commands: Option<ItemCommands>,
     pool_problems: PoolProblems,
     /// The runtime of the loop.
     runtime: tokio::runtime::Handle,
@@ -106,7 +110,7 @@ pub struct ApiContext {
 impl ApiContext {
     /// Returns the API of a site's node in its federation.
     pub fn for_federation(node: Handle) -> ApiState {
-        Self::new(node, None, None, None, PoolProblems::default(), watch::channel(None).1)
+        Self::new(node, None, None, None, None, PoolProblems::default(), watch::channel(None).1)
     }
 
     pub fn new(
@@ -114,6 +118,7 @@ impl ApiContext {
         reload: Option<Arc<ConfigReloader>>,
         federation: Option<FederationHandle>,
         recorder: Option<OutageRecorder>,
+        item_commands: Option<ItemCommands>,
         pool_problems: PoolProblems,
         status_updates: watch::Receiver<Option<Arc<PublishedStatus>>>,
     ) -> ApiState {
@@ -122,6 +127,7 @@ impl ApiContext {
             reload,
             federation,
             recorder,
+            item_commands,
             pool_problems,
             runtime: tokio::runtime::Handle::current(),
             status_updates,
@@ -169,6 +175,11 @@ impl ApiContext {
             .route("/v1/why/{item}/{*rest}", get(explain::why))
             .route("/v1/confirm-released/{item}/{*rest}", post(commands::confirm_released))
             .route("/v1/retry/{item}/{*rest}", post(commands::retry))
+            .route("/v1/stop/{item}/{*rest}", post(item_commands::stop))
+            .route("/v1/start/{item}/{*rest}", post(item_commands::start))
+            .route("/v1/restart/{item}/{*rest}", post(item_commands::restart))
+            .route("/v1/pause/{item}/{*rest}", post(item_commands::pause))
+            .route("/v1/resume/{item}/{*rest}", post(item_commands::resume))
             .route("/v1/announce/{item}/{*rest}", post(commands::announce))
             .route("/v1/run/{*item}", post(run::run))
             .route("/v1/federation/{*rest}", any(sites::federation))
@@ -209,6 +220,7 @@ fn documented_routes() -> OpenApiRouter<ApiState> {
         .routes(routes!(status::member))
         .routes(routes!(status::items))
         .routes(routes!(status::item))
+        .routes(routes!(item_commands::resources))
         .routes(routes!(status::systems))
         .routes(routes!(events::events))
         .routes(routes!(page::page))
@@ -237,6 +249,11 @@ fn documented_routes() -> OpenApiRouter<ApiState> {
         .routes(routes!(commands::undrain))
         .routes(routes!(commands::confirm_released))
         .routes(routes!(commands::retry))
+        .routes(routes!(item_commands::stop))
+        .routes(routes!(item_commands::start))
+        .routes(routes!(item_commands::restart))
+        .routes(routes!(item_commands::pause))
+        .routes(routes!(item_commands::resume))
         .routes(routes!(commands::announce))
         .routes(routes!(commands::announce_all))
         .routes(routes!(commands::reload, commands::reload_preview))

@@ -14,10 +14,11 @@ use flip_core::status::{CheckStatus, FailureStatus, ItemStatus, MemberStatus, St
 use flip_core::why::{ItemExplanation, PlacementObstacle, WaitReason};
 
 use super::queue::RequestCost;
+use crate::shared::api::ResourcesResponse;
 
 /// The routes for readers, each with all paths below it. Any other route needs full rights. The
 /// cost selects the queue in which a reader's request waits.
-const READER_ROUTES: [(&str, RequestCost); 19] = [
+const READER_ROUTES: [(&str, RequestCost); 20] = [
     ("/", RequestCost::Free),
     ("/openapi.json", RequestCost::Free),
     ("/version", RequestCost::Free),
@@ -36,6 +37,7 @@ const READER_ROUTES: [(&str, RequestCost); 19] = [
     ("/ips", RequestCost::Loop),
     ("/endpoints", RequestCost::Loop),
     ("/v1/outages", RequestCost::Peers),
+    ("/v1/resources", RequestCost::Peers),
     ("/v1/sites", RequestCost::Peers),
 ];
 
@@ -101,6 +103,12 @@ impl Redact for CheckStatus {
 impl Redact for FailureStatus {
     fn redact(&mut self) {
         self.error.redact();
+    }
+}
+
+impl Redact for ResourcesResponse {
+    fn redact(&mut self) {
+        self.resources.iter_mut().for_each(|resource| resource.reason.redact());
     }
 }
 

@@ -25,6 +25,7 @@ use super::json::{self, PathName, QueryParams};
 use super::stream::{self, SseWriter};
 use super::{ApiState, NODE_RESPONSE_TIMEOUT, with_timeout};
 use crate::daemon::pool::PoolHint;
+use crate::shared::api::ItemModes;
 
 /// The status with a summary of the cluster's health.
 #[derive(Debug, Serialize, ToSchema)]
@@ -32,22 +33,24 @@ use crate::daemon::pool::PoolHint;
 pub struct StatusResponse<'a> {
     /// Whether the items are served, and would be after one more failure.
     level: HealthLevel,
-    /// The worst condition, with which `summary` begins: `healthy`, `healthy, no standby`,
-    /// `degraded`, `isolated` or `not served`.
+    /// The worst condition, with which `summary` begins: `healthy`, `paused`,
+    /// `healthy, no standby`, `degraded`, `isolated` or `not served`.
     headline: &'static str,
     /// The items that no server is known to serve, each as `system/item`.
     unserved: Vec<String>,
     /// The first step towards serving them, if the hints do not have it.
     remedy: Option<String>,
     #[serde(flatten)]
+    modes: ItemModes,
+    #[serde(flatten)]
     status: &'a Status,
 }
 
 impl<'a> StatusResponse<'a> {
-    pub fn new(status: &'a Status) -> Self {
+    pub fn new(status: &'a Status, modes: ItemModes) -> Self {
         let HealthSummary { level, headline, unserved, remedy, .. } = HealthSummary::of(status);
         let unserved = unserved.iter().map(|item| format!("{}/{}", item.system, item.item)).collect();
-        Self { level, headline: headline.text(), unserved, remedy, status }
+        Self { level, headline: headline.text(), unserved, remedy, modes, status }
     }
 }
 
@@ -92,14 +95,16 @@ impl PublishedStatus {
     }
 
     /// Returns the status as an event of a stream.
-    fn event(&self, role: ClientRole) -> Bytes {
+    fn event(&self, role: ClientRole, config: &Config) -> Bytes {
         let cached = match role {
             ClientRole::Admin => &self.for_admins,
             ClientRole::Read => &self.for_readers,
         };
         let event = cached.get_or_init(|| {
+            let status = self.for_role(role);
             // Serializing a status cannot fail.
-            let line = serde_json::to_string(&StatusResponse::new(&self.for_role(role))).unwrap_or_default();
+            let line = serde_json::to_string(&StatusResponse::new(&status, ItemModes::of(config)))
+                .unwrap_or_default();
             stream::format_event(None, None, &line)
         });
         event.clone()
@@ -137,7 +142,11 @@ where
 )]
 pub async fn status(State(api): State<ApiState>, Extension(role): Extension<ClientRole>) -> ApiResult {
     let snapshot = PublishedStatus::current(&api).await?;
-    json::render_blocking(move || Ok(json::response(&StatusResponse::new(&snapshot.for_role(role))))).await
+    json::render_blocking(move || {
+        let modes = ItemModes::of(&api.node.config());
+        Ok(json::response(&StatusResponse::new(&snapshot.for_role(role), modes)))
+    })
+    .await
 }
 
 /// The whole status, at once and after every change.
@@ -167,7 +176,9 @@ pub async fn watch(State(api): State<ApiState>, Extension(role): Extension<Clien
             // A status that was under way when the client came may be older than the client's
             // first.
             if snapshot.taken_at >= opened_at {
-                let Ok(event) = tokio::task::spawn_blocking(move || snapshot.event(role)).await else {
+                let config = api.node.config();
+                let Ok(event) = tokio::task::spawn_blocking(move || snapshot.event(role, &config)).await
+                else {
                     return;
                 };
                 if writer.send_chunk(event).await.is_err() {

@@ -233,7 +233,9 @@ impl GuardState {
 
     fn record_up(&mut self, id: ItemId) {
         if let Some(GuardedItem { at, record }) = self.items.get(&id) {
-            self.record(id, *at, ItemRecord { unfinished: None, ..record.clone() });
+            let mut item = record.item.clone();
+            item.update_notes(&self.engine);
+            self.record(id, *at, ItemRecord { item, unfinished: None });
         }
     }
 

@@ -41,6 +41,7 @@ use tokio::time::sleep;
 
 use log::OutageLog;
 
+use super::peers::Peers;
 use crate::shared::lock;
 
 /// The shortest delay before the addresses are listed again after netlink notifications were lost.
@@ -56,8 +57,7 @@ pub struct OutageRecorder {
     log: Arc<Mutex<OutageLog>>,
     clock: SteadyClock,
     node: Handle,
-    /// This server's state dir.
-    dir: Arc<Path>,
+    peers: Peers,
     config_changed: Arc<Notify>,
 }
 
@@ -96,8 +96,8 @@ impl OutageRecorder {
         Self {
             log: Arc::new(Mutex::new(log)),
             clock: steady,
+            peers: Peers::new(node.clone(), dir),
             node,
-            dir: dir.into(),
             config_changed: Arc::default(),
         }
     }

@@ -8,21 +8,18 @@
 //! monotonic time. The report uses the present wall clock, which may have been set since. So this
 //! server's own spans are shifted too.
 
-use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
-use flip_core::config::{ClusterKey, Config, Server};
 use flip_core::internal::outages::{
     self, FullOutageReport, ObservedSpan, PeerObservation, ServerSpans, SpanKind,
 };
-use flip_core::internal::stored::StoredKeys;
 use flip_systems::flip::ProgramRequest;
-use flip_systems::internal::{clock, interfaces, join};
+use flip_systems::internal::{clock, interfaces};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use super::{OutageRecorder, WatchedItem, recorded_member_ids};
+use crate::daemon::peers::Peers;
 use crate::shared::lock;
 
 /// How long another server may take to send its log.
@@ -51,19 +48,14 @@ impl OutageRecorder {
         // A host may keep its addresses for `ORPHAN_TTL_MS` after its daemon has died, so the
         // report needs the records of that long before its start.
         let fetch_since = since.saturating_sub(outages::ORPHAN_TTL_MS);
-        let key = self.active_key(&config);
         let mut fetches = JoinSet::new();
         let mut missing = Vec::new();
         for server in config.servers.iter().filter(|server| server.id != config.my().id) {
-            if !server.is_resolved() {
-                missing.push(format!("{}: {} was not found", server.id, server.written()));
-                continue;
-            }
-            let Server { id, addr, .. } = server.clone();
-            let config = Arc::clone(&config);
-            let key = key.clone();
-            fetches
-                .spawn(async move { (id, fetch_spans(addr, &key, &config.cluster_id, fetch_since).await) });
+            let (id, peers) = (server.id.clone(), self.peers.clone());
+            fetches.spawn(async move {
+                let spans = fetch_spans(&peers, &id, fetch_since).await;
+                (id, spans)
+            });
         }
 
         // `fetch_since` is a time of the wall clock, so these spans are filtered after the shift.
@@ -104,15 +96,6 @@ impl OutageRecorder {
         full
     }
 
-    /// Returns the key that the other servers accept. After `flip key remove`, that may not be the
-    /// one in the config, and the node has stored it.
-    fn active_key(&self, config: &Config) -> ClusterKey {
-        // `StateDir::load_keys` needs the lock that the node holds, and renames a damaged file.
-        let bytes = std::fs::read(self.dir.join("keys")).ok();
-        let stored = bytes.and_then(|bytes| StoredKeys::from_bytes(&bytes).ok());
-        StoredKeys::ring_for(stored, &config.key).active_key().clone()
-    }
-
     /// Responds to a request for the log, and ignores other requests.
     pub fn handle_request(&self, request: ProgramRequest) {
         let Ok(OutageLogRequest { outages_since }) = serde_json::from_str(&request.text) else { return };
@@ -144,22 +127,13 @@ impl OutageRecorder {
 }
 
 /// Fetches another server's spans, converted to this server's clock.
-async fn fetch_spans(
-    addr: SocketAddr,
-    key: &ClusterKey,
-    cluster_id: &str,
-    since: u64,
-) -> Result<Vec<ObservedSpan>, String> {
-    let text = serde_json::to_string(&OutageLogRequest { outages_since: since })
-        .map_err(|error| error.to_string())?;
-
+async fn fetch_spans(peers: &Peers, server: &str, since: u64) -> Result<Vec<ObservedSpan>, String> {
     let before = clock::wall_millis();
-    let response = join::ask_program(addr, (key, cluster_id), &text, FETCH_TIMEOUT).await?;
+    let request = OutageLogRequest { outages_since: since };
+    let OutageLogResponse { wall_ms, spans } = peers.ask(server, &request, FETCH_TIMEOUT).await?;
+
     // Assume that the response was made halfway through the round trip.
     let here = before.midpoint(clock::wall_millis());
-
-    let OutageLogResponse { wall_ms, spans } =
-        serde_json::from_str(&response).map_err(|_| "incompatible flip release".to_owned())?;
     Ok(shift_to_clock(spans, wall_ms, here))
 }
 

@@ -184,6 +184,15 @@ add_database() {
     systemctl daemon-reload
 }
 
+runs_database() { pgrep -x postgres && mountpoint /srv/db && has_address 10.0.0.60; }
+main_pid() { systemctl show --value --property MainPID "$1"; }
+
+# with_reinstall PACKAGE: types the input. The hosts have no mirror, so `apt upgrade` only runs the scripts with which that
+# package stops and starts its service.
+with_reinstall() {
+    sed "s/^apt upgrade/DEBIAN_FRONTEND=noninteractive dpkg-reconfigure $1/" | sh -e
+}
+
 # serve PORT STATUS: lets nginx answer at another port.
 serve() {
     echo "server { listen $1; return $2; }" >"/etc/nginx/conf.d/$1.conf"

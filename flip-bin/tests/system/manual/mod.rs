@@ -148,6 +148,18 @@ fn services_on_three() -> Result<()> {
 
 #[test]
 #[ignore = "interop"]
+fn services_details_on_three() -> Result<()> {
+    type_page("services-details", Start::Three)
+}
+
+#[test]
+#[ignore = "long, because CI types this page on a running cluster"]
+fn services_from_nothing() -> Result<()> {
+    type_page("services", Start::Nothing)
+}
+
+#[test]
+#[ignore = "interop"]
 fn run_on_three() -> Result<()> {
     type_page("run", Start::Three)
 }

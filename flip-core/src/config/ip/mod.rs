@@ -36,11 +36,16 @@ pub(super) fn is_ip(system: &ParsedSystem) -> bool {
     super::handlers::alive_name(system) == IP_UP
 }
 
+/// Returns true if the system's items are addresses, or services that may have some.
+pub(super) fn has_addresses(system: &ParsedSystem) -> bool {
+    is_ip(system) || system.is_services
+}
+
 /// Returns whether a system has its addresses on `lo`, for a routing daemon to announce them.
 /// `shared` are the settings of all systems.
 pub(super) fn is_routed(shared: &[ParsedSetting], system: &ParsedSystem) -> bool {
     let interface = shared.iter().chain(&system.config).rfind(|setting| setting.key.value == "interface");
-    is_ip(system) && interface.is_some_and(|setting| setting.value.expose() == "lo")
+    has_addresses(system) && interface.is_some_and(|setting| setting.value.expose() == "lo")
 }
 
 /// Returns whether a server lists a system in its `systems`, and so may hold its items.

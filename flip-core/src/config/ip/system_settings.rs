@@ -60,20 +60,23 @@ settings! {
 /// Checks all settings that an `ip` system reads, and that every server has an interface for it.
 pub(in crate::config) fn check_settings(root: &JsonNode, parsed: &ParsedConfig, problems: &mut Problems) {
     let systems = &parsed.cluster.systems;
-    if systems.iter().any(is_ip) {
+    if systems.iter().any(super::has_addresses) {
         check_config(root, &["cluster", "config"], readers_of(systems), problems);
     }
 
-    for system in systems.iter().filter(|system| is_ip(system)) {
+    for system in systems.iter().filter(|system| super::has_addresses(system)) {
         let path = ["cluster", "system", &system.name.value, "config"];
         check_config(root, &path, readers_of([system]), problems);
         finish::check_system(&parsed.cluster.config, system, problems);
-        check_has_interface(parsed, system, problems);
+        // The address of a service goes to the interface of its network by default.
+        if is_ip(system) {
+            check_has_interface(parsed, system, problems);
+        }
     }
 
     for server in parsed.servers.iter().filter(|server| !server.config.is_empty()) {
         let own_systems = systems.iter().filter(|system| takes_part(server, system));
-        if own_systems.clone().any(is_ip) {
+        if own_systems.clone().any(super::has_addresses) {
             check_config(root, &["servers", &server.id.value, "config"], readers_of(own_systems), problems);
         }
     }

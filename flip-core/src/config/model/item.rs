@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::base::id::ItemId;
 use crate::config::{
-    Check, Executable, Failback, IpItem, IsolationPolicy, Item, ItemPolicy, PlacementConstraints,
+    Check, Executable, Failback, IpItem, IsolationPolicy, Item, ItemMode, ItemPolicy, PlacementConstraints,
     StartStopCommands, constraints, ip,
 };
 
@@ -29,6 +29,7 @@ pub struct ItemSpec {
     pub prefer: Option<usize>,
     pub placing: Option<Arc<PlacementConstraints>>,
     pub policy: ItemPolicy,
+    pub mode: ItemMode,
     pub checks: Vec<Check>,
     pub notify: Option<Arc<Executable>>,
     pub of_pool: bool,
@@ -60,10 +61,12 @@ pub enum ItemProperty {
     Notifying,
     /// It has left the config, and is kept until it is released.
     Retired,
+    /// An operator has stopped or paused it.
+    StoppedOrPaused,
 }
 
 impl ItemProperty {
-    pub(super) const ALL: [Self; 9] = [
+    pub(super) const ALL: [Self; 10] = [
         Self::Leased,
         Self::TakenWithoutQuorum,
         Self::Checked,
@@ -73,6 +76,7 @@ impl ItemProperty {
         Self::Homed,
         Self::Notifying,
         Self::Retired,
+        Self::StoppedOrPaused,
     ];
 }
 
@@ -87,9 +91,11 @@ impl Deref for ModelItem {
 impl From<Item> for ModelItem {
     fn from(item: Item) -> Self {
         let Item { name, id, home, stay, retired, .. } = item;
-        let Item { prefer, placing, policy, checks, notify, of_pool, global, own, first, ip, .. } = item;
+        let Item { prefer, placing, policy, mode, checks, notify, of_pool, global, own, first, ip, .. } =
+            item;
 
-        let spec = ItemSpec { prefer, placing, policy, checks, notify, of_pool, global, own, first, ip };
+        let spec =
+            ItemSpec { prefer, placing, policy, mode, checks, notify, of_pool, global, own, first, ip };
         Self { name, id, home, stay, retired, spec: Arc::new(spec) }
     }
 }
@@ -99,7 +105,7 @@ impl ModelItem {
     #[must_use]
     pub fn to_item(&self) -> Item {
         let Self { name, id, home, stay, retired, spec } = self.clone();
-        let ItemSpec { prefer, placing, policy, checks, notify, of_pool, global, own, first, ip } =
+        let ItemSpec { prefer, placing, policy, mode, checks, notify, of_pool, global, own, first, ip } =
             Arc::unwrap_or_clone(spec);
 
         Item {
@@ -109,6 +115,7 @@ impl ModelItem {
             home,
             placing,
             policy,
+            mode,
             stay,
             checks,
             notify,
@@ -132,6 +139,7 @@ impl ModelItem {
             ItemProperty::Homed => self.home.is_some(),
             ItemProperty::Notifying => self.notify.is_some(),
             ItemProperty::Retired => self.retired,
+            ItemProperty::StoppedOrPaused => self.mode != ItemMode::Running,
         }
     }
 

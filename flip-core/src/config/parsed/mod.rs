@@ -203,6 +203,7 @@ pub(super) fn read(
     // The defaults of `isolated` come first, because those of the edition depend on them.
     handlers::apply_default_isolation(&mut parsed, scripts);
     first::apply_default_isolation(&mut parsed);
+    super::services::apply(root, &mut parsed, scripts, problems);
     edition::apply(root, &mut parsed, scripts, &mut problems.edition);
     Some(parsed)
 }

@@ -61,9 +61,9 @@ settings! {
         /// `shard`: each item is on one server. `replicate`: each item is on all servers of the
         /// system. `sharded` and `replicated` are other spellings.
         kind: SystemKind = "type", OneOf(&SYSTEM_KINDS), r#""replicate""#, default SystemKind::Shard;
-        /// The start handler. `ip_up` is for addresses, `run_up` for [programs that run on one
-        /// server](run.md); `memory_up` does nothing, for tests. [Programs](lua.md#programs)
-        /// may have arguments: `["/etc/flip/up.sh", "fast"]`.
+        /// The start handler. `ip_up` is for addresses, `services_up` for [services](services.md),
+        /// `run_up` for [programs that run on one server](run.md); `memory_up` does nothing, for
+        /// tests. [Programs](lua.md#programs) may have arguments: `["/etc/flip/up.sh", "fast"]`.
         alive: Option<ParsedHandler> = "alive",
             Optional(Program(Custom("`\"ip_up\"`, `\"run_up\"`, `\"memory_up\"`, the name of a script, or \
                 the path of a program", programs::read_handler))),
@@ -103,6 +103,8 @@ settings! {
             default_json false, default TrialMode::Off;
         policy: ItemPolicy => flatten(ItemPolicy::default());
         hooks: ParsedHooks => flatten(ParsedHooks::defaults());
+        /// True if its handler is the built-in `services_up`.
+        is_services: bool;
         given_keys: GivenKeys;
     }
 }
@@ -144,6 +146,13 @@ pub(in crate::config) enum TrialMode {
 }
 
 impl ParsedSystem {
+    /// Returns the name of the script that starts and watches its items, if it has one. For
+    /// addresses, that is the script under `via`.
+    pub(in crate::config) fn main_script(&self) -> String {
+        let via = self.hooks.via.clone().filter(|_| !self.is_services);
+        via.unwrap_or_else(|| crate::config::handlers::alive_name(self))
+    }
+
     /// Returns whether its own `config` has a key.
     pub(in crate::config) fn has_setting(&self, key: &str) -> bool {
         self.config.iter().any(|setting| setting.key.value == key)

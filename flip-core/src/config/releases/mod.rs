@@ -97,7 +97,8 @@ struct NewScript {
     words: &'static str,
 }
 
-const NEW_SCRIPTS: [NewScript; 2] = [
+const NEW_SCRIPTS: [NewScript; 3] = [
+    NewScript { name: super::SERVICES_UP, version: 8, words: "as the built-in system `services`" },
     NewScript { name: "ocf", version: 7, words: "with the built-in script `ocf`" },
     NewScript { name: "systemd", version: 7, words: "with the built-in script `systemd`" },
 ];
@@ -116,7 +117,7 @@ const NEW_SCRIPT_SETTINGS: [(&str, &str, u16); 8] = [
 ];
 
 /// The highest feature version that any config needs.
-pub(crate) const NEWEST_KEY_VERSION: u16 = 7;
+pub(crate) const NEWEST_KEY_VERSION: u16 = 8;
 
 /// The feature version that gave each script its own object under `config`.
 const SETTINGS_SECTION: u16 = 5;

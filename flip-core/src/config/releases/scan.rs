@@ -165,7 +165,12 @@ impl<'a> Scanner<'a> {
         for (name, system) in systems.as_object().into_iter().flatten() {
             let scripts = &scripts_of(name, system).collect();
             let scope = Scope { sections: &["systems"], scripts, has_addresses: is_ip_in_json(name, system) };
-            self.visit(&KeyPath::of_keys(&["cluster", "system", name]), system, scope);
+            let path = KeyPath::of_keys(&["cluster", "system", name]);
+            if system.get("alive").is_none() {
+                // The default handler may be new too.
+                self.judge(&path, "alive", &alive_name_in_json(name, system).into(), scope);
+            }
+            self.visit(&path, system, scope);
         }
     }
 }

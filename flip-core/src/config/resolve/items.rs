@@ -15,7 +15,7 @@ use crate::config::ip::assignments::AddressAssignments;
 use crate::config::parsed::{ParsedConfig, ParsedItem, ParsedSystem};
 use crate::config::problem::Problems;
 use crate::config::source::{LocatedValue, SourceLocation};
-use crate::config::{IpItem, Item, ItemPolicy, failback, ip, named_item};
+use crate::config::{IpItem, Item, ItemMode, ItemPolicy, failback, ip, named_item};
 
 /// Returns the items of each system as server `me` has them. An item that is listed twice counts
 /// once, because otherwise two servers would hold it. `memberships` has, for each server, the
@@ -59,14 +59,13 @@ fn resolve_system_items<'p>(
     assignments: &mut AddressAssignments<'p>,
     problems: &mut Problems,
 ) -> Vec<(Item, Option<LocatedValue<ip::mac::ParsedMac>>)> {
-    let is_ip = ip::is_ip(system);
     let mut names: BTreeMap<&str, &SourceLocation> = BTreeMap::new();
     let mut items = Vec::new();
     let resolver = ConstraintResolver::new(parsed, system, members, problems);
 
     for item in &system.items {
         let mut addresses = None;
-        if is_ip {
+        if !item.addresses.is_empty() {
             addresses = assignments.resolve(item, system, me, parsed, problems);
             // One of the item's addresses belongs to another item. `resolve` has reported that.
             if addresses.is_none() {
@@ -117,11 +116,12 @@ fn resolve_item(
         name: item.name.value.clone(),
         id: ItemId::of(&system.name.value, &item.name.value),
         prefer: preferred_home,
-        // `home` and `stay` never come from a file. The catalog fills them in later.
+        // `home`, `stay` and `mode` never come from a file. The catalog fills them in later.
         home: None,
         placing: constraints,
         policy: ItemPolicy { failback: failback::for_item(item, system), ..item.policy },
         stay: None,
+        mode: ItemMode::Running,
         checks: item.checks.clone(),
         notify: item.ip_keys.notify.clone().or_else(|| system.hooks.notify.clone()),
         of_pool: item.ip_keys.from_pool,

@@ -3,15 +3,15 @@
 //! invalid parts of the text, which the loader reports later.
 //!
 //! Scripts are named under `alive`, `down`, `post`, `via` and `pool` of a system, in health checks
-//! of type `lua`, and under `plugins`.
+//! of type `lua`, as resources of services, and under `plugins`.
 
 use jsonc_parser::ast::Value;
 
-use crate::config::bounds;
 use crate::config::handlers::is_native;
 use crate::config::programs::is_program;
 use crate::config::raw::{self, JsonNode};
 use crate::config::source::{ConfigSource, LocatedValue};
+use crate::config::{SERVICES_UP, bounds};
 
 /// Everything that a caller needs to look for scripts before [`load`](crate::config::load).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -76,7 +76,8 @@ pub(in crate::config) struct ScriptUse {
     pub function: &'static str,
 }
 
-/// Returns the scripts under `post`, `via` and `pool`, and in checks of type `lua`.
+/// Returns the scripts under `post`, `via` and `pool`, in checks of type `lua`, and in
+/// the groups of services.
 pub(in crate::config) fn find_uses(root: &JsonNode) -> Vec<ScriptUse> {
     let mut uses = Vec::new();
     let Some(systems) = root.descendant(&["cluster", "system"]) else { return uses };
@@ -91,6 +92,14 @@ pub(in crate::config) fn find_uses(root: &JsonNode) -> Vec<ScriptUse> {
         push_lua_checks(&mut uses, &system);
         for item in array_under(&system, "data") {
             push_lua_checks(&mut uses, &item);
+            // In other systems, `group` may be any setting of a script.
+            if handler_name(&system, "alive").unwrap_or_else(|| format!("{}_up", property.name.as_str()))
+                == SERVICES_UP
+            {
+                for resource in array_under(&item, "group") {
+                    push_use(&mut uses, resource.child("script"), "alive");
+                }
+            }
         }
     }
     uses

@@ -18,6 +18,10 @@ impl RetentionNeeds for HasAll {
         true
     }
 
+    fn may_redefine_in_place(&self, _: ItemRef, _: bool) -> bool {
+        false
+    }
+
     fn may_item_be_held(&self, _: ItemRef) -> bool {
         true
     }

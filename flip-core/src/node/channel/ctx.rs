@@ -258,6 +258,11 @@ impl Ctx {
         self.config.systems[at.system].release == ReleaseMechanism::Kernel
     }
 
+    /// Returns whether the kernel ends an item, or at least its addresses, after a lifetime.
+    pub(crate) fn has_kernel_lifetime(&self, at: ItemRef) -> bool {
+        self.released_by_kernel(at) || self.config.item_at(at).ip.is_some()
+    }
+
     /// Returns whether part of an item keeps running here if its `down` hook fails. The kernel
     /// removes an expired address by itself. But it does not stop the services that were started
     /// for the address by the commands under the config key `first`.

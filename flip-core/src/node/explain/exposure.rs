@@ -1,7 +1,7 @@
 //! Exposed items: no server could take them if their holder died or stopped. Reporting them with
 //! the reasons lets an operator fix the problem before it causes an outage.
 //!
-//! The status and the metrics call `Observer::exposed_items`. Eight groups are reported:
+//! The status and the metrics call `Observer::exposed_items`. Nine groups are reported:
 //!
 //! 1. Items without a standby, grouped by their reasons.
 //! 2. Items with a lease, while the voters change or some voter cannot grant leases.
@@ -11,6 +11,7 @@
 //! 6. Items that `observe` does not find on their holder, or for which it keeps failing.
 //! 7. Items that follow a role which several servers claim.
 //! 8. Faults that leave each item a standby for now (`spare_faults`).
+//! 9. Items that are paused, so that flip would not notice their failure.
 //!
 //! An item of the first group is not repeated in the next four.
 
@@ -21,12 +22,13 @@ use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::ItemRef;
 use crate::base::limits::AUTO_VOTER_TARGET;
 use crate::base::time::Time;
+use crate::config::ItemMode;
 use crate::node::explain::Observer;
 use crate::node::explain::census::Census;
 use crate::node::explain::standby::StandbyObstacle;
 use crate::node::items::base::LowerLayers;
 use crate::placement::plan::{self, ClusterState, KnownFaults, TakeoverBlocker, UnprotectedItem};
-use crate::report::hint::{join_first_names, pluralize};
+use crate::report::hint::{join_first_names, pluralize, shell_operand};
 use crate::report::status::{ExposureCause, ExposureStatus};
 
 /// Why an item has no standby. Items with equal reasons are reported together, in this order.
@@ -66,7 +68,8 @@ impl Observer<'_> {
         let faulty = groups.keys().filter(|reasons| reasons.cause == ExposureCause::Trouble);
         let named = faulty.flat_map(|reasons| &reasons.by_server).map(|(server, _)| *server).collect();
         let spare = self.spare_faults(census, &named);
-        Some(unwatched.chain(without_standby).chain(uncertain.into_iter().flatten()).chain(spare).collect())
+        let exposed = unwatched.chain(without_standby).chain(uncertain.into_iter().flatten());
+        Some(exposed.chain(spare).chain(self.exposure_by_paused_items()).collect())
     }
 
     /// Groups the items without a standby by their reasons, except for those that a host has
@@ -287,6 +290,20 @@ impl Observer<'_> {
         let text = "health checks are paused until `flip unfreeze`, so an item may go to a server whose service \
                     is down";
         Some(ExposureStatus { by: ExposureCause::Operator, text: text.to_owned(), items })
+    }
+
+    /// Names the paused items. They keep their standbys, so they are not among the exposed `items`.
+    fn exposure_by_paused_items(&self) -> Option<ExposureStatus> {
+        let names = self.items_in_mode(ItemMode::Paused);
+        let command = format!("flip item resume {}", shell_operand(names.first()?));
+        let text = format!("flip does not watch or repair {} until `{command}`", join_first_names(&names));
+        Some(ExposureStatus { by: ExposureCause::Operator, text, items: Vec::new() })
+    }
+
+    pub(super) fn items_in_mode(&self, mode: ItemMode) -> Vec<&str> {
+        let config = &self.base.cx.config;
+        let items = config.item_modes().filter(|(_, found)| *found == mode);
+        items.map(|(at, _)| config.item_at(at).name.as_str()).collect()
     }
 
     /// Returns the items beyond those `already_reported`, while this node has only the word of

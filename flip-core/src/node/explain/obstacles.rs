@@ -169,7 +169,7 @@ impl Observer<'_> {
 
         if fault == Some(FaultKind::Hooks) && self.base.members.view.is_up(server) {
             let error = if is_local {
-                self.items.table.failure(at, now).map(|failure| failure.error)
+                self.items.table.failure(self.base, at, now).map(|failure| failure.error)
             } else {
                 self.reported_problem(at, server)
             };

@@ -147,7 +147,7 @@ impl Observer<'_> {
             link: self.link_status(at),
             checks: self.items.fitness.check_status(at, now),
             unhealthy_on: self.unhealthy_on(at).map(name).collect(),
-            failure: self.items.table.failure(at, now),
+            failure: self.items.table.failure(self.base, at, now),
             unusable: self.items.fitness.unusable_status(self.base, at, now),
             announced: self.items.announcement_status(self.base, at, now),
             commands: self.base.leases.commands.get(&id).copied().unwrap_or_default(),

@@ -157,7 +157,7 @@ impl Observer<'_> {
             return;
         }
 
-        if let Some(failure) = self.items.table.failure(at, now)
+        if let Some(failure) = self.items.table.failure(self.base, at, now)
             && let Some(in_ms) = failure.retry_ms
         {
             waits.push(WaitReason::Retry { error: failure.error, in_ms });

@@ -35,10 +35,9 @@ impl LeaseConditions {
         // lifetime is at least a second and may expire late, so it does not fit a shorter lease.
         let is_too_short = !self.is_fenced
             && config.lease < MIN_UNFENCED_LEASE_TTL
-            && config
-                .systems
-                .iter()
-                .any(|system| system.release == ReleaseMechanism::Kernel && system.has_leases());
+            && config.systems.iter().any(|system| {
+                (system.release == ReleaseMechanism::Kernel || system.has_addresses()) && system.has_leases()
+            });
 
         if is_too_short { UNFENCED_LEASE_TTL } else { config.lease }
     }

@@ -35,7 +35,7 @@ impl NodeLeases {
         at: ItemRef,
         now: Time,
     ) -> Option<Lifetime> {
-        if !cx.released_by_kernel(at) {
+        if !cx.has_kernel_lifetime(at) {
             return Some(Lifetime::ENDLESS);
         }
 

@@ -7,15 +7,22 @@
 
 use crate::base::event::Event;
 use crate::base::limits;
-use crate::interface::{ChangeMode, ChangeOptions};
+use crate::interface::{ChangeMode, ChangeOptions, ItemAction};
 use crate::io::Command;
 use crate::node::discovery::ClusterParts;
+use crate::node::explain::Observer;
 use crate::node::gossip::script_facts::ScriptFactUpdate;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::hooks::restart::Restart;
 use crate::node::parts::NodeParts;
 use crate::node::replica::requester::Requester;
 
 impl NodeParts {
+    pub(in crate::node) const fn observer(&self) -> Observer<'_> {
+        let Self { base, items, replica, voters, .. } = self;
+        Observer { base, items, cluster: replica, voters: voters.as_ref() }
+    }
+
     /// Runs a command and answers it. Key changes and edits are answered later, by their parts.
     pub(super) fn on_command(&mut self, request: u64, command: &Command) {
         let Self { base, items, .. } = self;
@@ -67,6 +74,23 @@ impl NodeParts {
 
         // The items react to the command, for example to a drain, before the answer goes out.
         items.apply_pending_changes(base);
+        base.cx.complete_command(request, result);
+    }
+
+    pub(super) fn on_item_command(&mut self, request: u64, name: &str, action: ItemAction) {
+        let at = match self.observer().find_item(name) {
+            Ok(at) => at,
+            Err(why) => return self.base.cx.complete_command(request, Err(why)),
+        };
+
+        let Self { base, items, replica, .. } = self;
+        let result = match action {
+            ItemAction::Stop | ItemAction::Start | ItemAction::Pause | ItemAction::Resume => {
+                return replica.set_item_mode(base, request, at, action);
+            }
+            ItemAction::Restart => items.request_restart(base, at, Restart::Whole),
+            ItemAction::RestartInPlace => items.request_restart(base, at, Restart::InPlace),
+        };
         base.cx.complete_command(request, result);
     }
 

@@ -18,8 +18,9 @@ use super::inquiry::Answers;
 use super::precheck::{self, AffectedItem, ChangedParts, Proposal, Standing};
 use super::requester::Requester;
 use super::{EditRequest, Replica, RequestedChange, lookups, older_members, validation, voter_edits};
+use crate::base::id::ItemRef;
 use crate::catalog::{CatalogKey, CatalogTransaction, ComposedModel, Edit, FileLayer, FileRefusal};
-use crate::config::Model;
+use crate::config::{ItemMode, Model};
 use crate::node::items::base::LowerLayers;
 use crate::report::hint::join_first_names;
 use crate::wire::inquiry::{ProposedChange, StoredChange};
@@ -181,9 +182,8 @@ impl Replica {
         let (present, wanted) = (change.present, composed.config());
         let mut remarks = self.restart_warning(present, wanted);
 
-        let unplaceable =
-            Vec::from_iter(wanted.unplaceable_items().map(|at| wanted.item_at(at).name.as_str()));
-        if unplaceable.len() > present.unplaceable_items().count() {
+        let unplaceable = unplaceable_names(wanted);
+        if unplaceable.len() > unplaceable_names(present).len() {
             remarks += &format!("; warning: no server may hold {}", join_first_names(&unplaceable));
         }
         // The config's list `voters` is binding only beside older releases. Otherwise the voters
@@ -230,23 +230,41 @@ fn protected_standing(request: &EditRequest) -> Option<Standing> {
     }
 }
 
+/// Returns the items that the config lets no server hold, except for those that are stopped.
+fn unplaceable_names(config: &Model) -> Vec<&str> {
+    let items = config.unplaceable_items().map(|at| config.item_at(at));
+    items.filter(|item| item.mode != ItemMode::Stopped).map(|item| item.name.as_str()).collect()
+}
+
 /// Names the running services that a change stops and starts, which takes them far longer than an
 /// address.
 fn service_restart_remark(present: &Model, wanted: &Model, items: &[AffectedItem]) -> String {
-    let restarted_name = |item: &AffectedItem| {
-        let system = &wanted.systems[item.at.system];
-        let new = wanted.item_at(item.at);
-        let former =
-            present.systems.iter().find(|former| former.hooks.runs_services && former.name == system.name)?;
-        let old = &former.items[former.items.position_of(new.id)?];
+    let running = items.iter().filter(|item| item.standing >= Standing::Held);
+    let restarts: Vec<_> = running.filter_map(|item| describe_restart(present, wanted, item.at)).collect();
+    if restarts.is_empty() {
+        return String::new();
+    }
+    format!("; this restarts {}", join_first_names(&Vec::from_iter(restarts.iter().map(String::as_str))))
+}
 
-        let is_same = former.is_same_for_hooks(system) && system.are_specs_same_for_hooks(old, new);
-        (!is_same && item.standing >= Standing::Held).then_some(new.name.as_str())
-    };
+/// Returns the part of a service that stops for its definition in `wanted`; none if nothing does.
+fn describe_restart(present: &Model, wanted: &Model, at: ItemRef) -> Option<String> {
+    let (system, new) = (&wanted.systems[at.system], wanted.item_at(at));
+    let former = present.systems.iter().find(|it| it.hooks.runs_services && it.name == system.name)?;
+    let old = &former.items[former.items.position_of(new.id)?];
+    if !former.is_same_for_hooks(system) {
+        return Some(new.name.clone());
+    }
+    if !system.hooks.runs_groups {
+        return (!system.are_specs_same_for_hooks(old, new)).then(|| new.name.clone());
+    }
 
-    match &items.iter().filter_map(restarted_name).collect::<Vec<_>>()[..] {
-        [] => String::new(),
-        names => format!("; this restarts {}", join_first_names(names)),
+    let [before, after] = [old, new].map(|item| system.resources(&item.name, item.own.as_ref()));
+    let pairs = before.iter().zip(&after);
+    match pairs.take_while(|(a, b)| a == b && (old.ip == new.ip || !a.contains_key("ip"))).count() {
+        kept if kept == before.len() => None,
+        0 => Some(new.name.clone()),
+        kept => Some(format!("{} from its resource {} on", new.name, kept + 1)),
     }
 }
 

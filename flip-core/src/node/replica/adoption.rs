@@ -30,7 +30,7 @@ use crate::base::event::Event;
 use crate::base::id::ServerHash;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
-use crate::config::{Model, merge};
+use crate::config::{ItemMode, Model, merge};
 use crate::interface::Effect;
 use crate::node::channel::voting::ActiveVoters;
 use crate::node::items::Items;
@@ -90,6 +90,7 @@ impl ReplicaManager {
         let index_map = IndexMap::between(&old, &base.cx.config);
         let new_checks = self.reindex(base, items, &index_map, &old);
         base.cx.emit(Effect::Config(Arc::clone(&base.cx.config)));
+        items.on_redefined(base, &merged.redefined);
         // Items may have begun or ceased to need a lease (`"isolated": "drop"`).
         items.on_isolation_policy(base, &old, &index_map);
         self.start_additions(base, items, &old, &index_map, &new_checks);
@@ -112,8 +113,10 @@ impl ReplicaManager {
     ) {
         self.track_leftovers(base, items);
         self.keep_old_definitions(base, items);
-        // Retired and outdated items have to go, so they do not sit out a pause after a failure.
-        for at in items.obsolete_items(base) {
+        // Retired, outdated and stopped items have to go, so they do not sit out a pause after a
+        // failure.
+        let stopped = base.cx.config.item_modes().filter(|(_, mode)| *mode == ItemMode::Stopped);
+        for at in items.obsolete_items(base).into_iter().chain(stopped.map(|(at, _)| at)) {
             items.table.cancel_waits(at);
             items.table.unsettled.insert(at);
         }
@@ -124,7 +127,10 @@ impl ReplicaManager {
         items.fitness.schedule_first_checks(base, new_checks);
         // If health checks are involved, the new config may change which items this node is fit to
         // hold, so the node publishes that again.
-        if !new_checks.is_empty() || old.systems.iter().any(|system| !system.checks.is_empty()) {
+        if !new_checks.is_empty()
+            || old.item_modes().ne(base.cx.config.item_modes())
+            || old.systems.iter().any(|system| !system.checks.is_empty())
+        {
             items.table.mark_fitness_changed();
         }
 

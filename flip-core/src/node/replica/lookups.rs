@@ -233,7 +233,10 @@ fn new_host_name(wanted: &Model, change: &RequestedChange) -> Option<String> {
         }
         RequestedChange::ReplaceFile(text, _) => text,
         RequestedChange::MergeFile(merge) => &merge.file.text,
-        RequestedChange::Stays(_) | RequestedChange::CopyVoters(_) | RequestedChange::RemoveAbsent(..) => {
+        RequestedChange::Stays(_)
+        | RequestedChange::Mode { .. }
+        | RequestedChange::CopyVoters(_)
+        | RequestedChange::RemoveAbsent(..) => {
             return None;
         }
     };

@@ -42,6 +42,7 @@ mod inquiry;
 pub(crate) mod join;
 mod legacy_voters;
 pub(crate) mod lookups;
+mod modes;
 mod older_members;
 mod participation;
 mod precheck;
@@ -70,6 +71,7 @@ use crate::catalog::{
     Catalog, CatalogDigest, CatalogEntry, CatalogKey, ComposedModel, Edit, FileLayer, LibrarySettings,
     LocalSettings, ResolvedScript,
 };
+use crate::config::ItemMode;
 use crate::config::Model;
 use crate::config::privileges::PrivilegePlan;
 use crate::config::scripts::ScriptRules;
@@ -241,6 +243,12 @@ enum RequestedChange {
     Edits(Vec<Edit>),
     /// Items that stay away from their homes, or return there.
     Stays(Vec<NamedStay>),
+    /// An operator stops, starts, pauses or resumes an item.
+    Mode {
+        system: String,
+        item: String,
+        mode: ItemMode,
+    },
     /// A file with `"reload": "replace"`.
     ReplaceFile(String, Vec<ResolvedScript>),
     /// A file with `"reload": "merge"`.
@@ -258,7 +266,11 @@ impl RequestedChange {
         match self {
             Self::Edits(edits) => edits.iter().any(Edit::changes_item_or_system),
             Self::MergeFile(_) => true,
-            Self::Stays(_) | Self::ReplaceFile(..) | Self::CopyVoters(_) | Self::RemoveAbsent(..) => false,
+            Self::Stays(_)
+            | Self::Mode { .. }
+            | Self::ReplaceFile(..)
+            | Self::CopyVoters(_)
+            | Self::RemoveAbsent(..) => false,
         }
     }
 

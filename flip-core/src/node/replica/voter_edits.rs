@@ -70,6 +70,7 @@ impl Replica {
             }
             RequestedChange::MergeFile(_)
             | RequestedChange::Stays(_)
+            | RequestedChange::Mode { .. }
             | RequestedChange::CopyVoters(_)
             | RequestedChange::RemoveAbsent(..) => false,
         }

@@ -35,7 +35,7 @@ use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::base::voter_set::{DiskId, VoterSet};
 use crate::config::Config;
-use crate::interface::{Alert, ChangeOptions, FailureKind, NodeInput, StopReason};
+use crate::interface::{Alert, ChangeOptions, FailureKind, ItemAction, NodeInput, StopReason};
 use crate::io::Command;
 use crate::node::Node;
 use crate::sim::{SimProtocol, cipher};
@@ -265,6 +265,18 @@ impl TestCluster {
     ) -> Result<String, String> {
         self.last_request += 1;
         self.feed(at, NodeInput::Change { request: self.last_request, command, options });
+        self.response(self.last_request)
+    }
+
+    /// Runs a command of `flip item`, and waits for its response.
+    pub(crate) fn item_command(
+        &mut self,
+        at: usize,
+        item: &str,
+        action: ItemAction,
+    ) -> Result<String, String> {
+        self.last_request += 1;
+        self.feed(at, NodeInput::ItemCommand { request: self.last_request, item: item.to_owned(), action });
         self.response(self.last_request)
     }
 

@@ -33,6 +33,7 @@ pub struct Disk {
     pub(crate) lease: Option<Duration>,
     pub(crate) keys: Option<StoredKeys>,
     flags: Option<StoredFlags>,
+    bans: Vec<u8>,
 }
 
 /// A write of the catalog that is under way.
@@ -48,6 +49,7 @@ impl Disk {
         catalog: Vec::new(),
         loaded_file: Vec::new(),
         vote: Vec::new(),
+        bans: Vec::new(),
         address: None,
         members: Vec::new(),
         generation: None,
@@ -89,6 +91,7 @@ impl Disk {
             longest_lease: self.lease,
             voter_state: self.voter.clone(),
             has_leftover_commands: false,
+            bans: self.bans.clone(),
         }
     }
 }
@@ -141,6 +144,7 @@ impl Fleet {
             StateWrite::Generation(_)
             | StateWrite::Keys(_)
             | StateWrite::Flags(_)
+            | StateWrite::Bans(_)
             | StateWrite::LoadedFile(_)
                 if is_full => {}
             StateWrite::LongestLease(lease) => machine.disk.lease = Some(lease),
@@ -151,6 +155,7 @@ impl Fleet {
             }
             StateWrite::Keys(keys) => machine.disk.keys = Some(keys),
             StateWrite::Flags(flags) => machine.disk.flags = Some(flags),
+            StateWrite::Bans(bans) => machine.disk.bans = bans,
         }
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use flip_core::catalog::MergeScope;
 use flip_core::hint::shell_quote;
-use flip_core::internal::{ChangeMode, ChangeOptions, CommandFailure};
+use flip_core::internal::{ChangeMode, ChangeOptions, CommandFailure, ItemAction};
 use flip_core::record::Record;
 use flip_core::status::Status;
 use flip_core::{Command, Node};
@@ -59,6 +59,17 @@ impl EventLoop {
 
         self.cached_status = None;
         driver.submit_change(self, command, options, reply);
+    }
+
+    pub(in crate::flip) fn submit_item_command(
+        &mut self,
+        driver: &mut Driver,
+        item: String,
+        action: ItemAction,
+        reply: oneshot::Sender<Result<String, CommandFailure>>,
+    ) {
+        self.cached_status = None;
+        driver.submit_item_command(self, item, action, reply);
     }
 
     /// Numbers an event of the embedding program, shows it to that program, and adds it to the

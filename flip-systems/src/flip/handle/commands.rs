@@ -5,7 +5,7 @@
 
 use flip_core::Command;
 use flip_core::catalog::{Edit, MergeScope};
-use flip_core::internal::{ChangeOptions, CommandFailure, NodeInput};
+use flip_core::internal::{ChangeOptions, CommandFailure, ItemAction, NodeInput};
 use flip_runtime::driver::CommandError;
 use serde_json::Value;
 use tokio::sync::oneshot;
@@ -55,6 +55,20 @@ impl Handle {
     ) -> Option<Result<String, CommandFailure>> {
         let (reply, response) = oneshot::channel();
         self.send(move |event_loop, driver| event_loop.submit_change(driver, command, options, reply)).await;
+        response.await.ok()
+    }
+
+    /// Like [`Handle::submit`], for a command for one item.
+    #[doc(hidden)]
+    pub async fn item_command(
+        &self,
+        item: &str,
+        action: ItemAction,
+    ) -> Option<Result<String, CommandFailure>> {
+        let (reply, response) = oneshot::channel();
+        let item = item.to_owned();
+        self.send(move |event_loop, driver| event_loop.submit_item_command(driver, item, action, reply))
+            .await;
         response.await.ok()
     }
 

@@ -297,9 +297,8 @@ impl ServedSystem {
         let has_same_hook_settings = self.spec.is_same_for_hooks(spec);
         // Most changes leave the beginning of the list as it is, which is then not copied.
         let pairs = self.spec.items.iter().zip(&spec.items);
-        let unchanged = pairs
-            .take_while(|(old, new)| old.id == new.id && spec.are_items_same_for_hooks(old, new))
-            .count();
+        let unchanged =
+            pairs.take_while(|(old, new)| old.id == new.id && spec.keeps_instance(old, new)).count();
         let new_positions = if has_same_hook_settings {
             self.new_positions(spec, unchanged)
         } else {
@@ -347,7 +346,7 @@ impl ServedSystem {
             .collect();
         let others = self.spec.items[unchanged..].iter().map(|item| {
             let position = positions.get(&item.id).copied();
-            position.filter(|position| spec.are_items_same_for_hooks(item, &spec.items[*position]))
+            position.filter(|position| spec.keeps_instance(item, &spec.items[*position]))
         });
         (0..unchanged).map(Some).chain(others).collect()
     }

@@ -13,6 +13,7 @@ pub(super) mod cache;
 pub(super) mod cluster;
 mod encoding;
 pub(super) mod exec;
+mod group;
 mod http;
 pub(super) mod locks;
 mod log;
@@ -170,7 +171,8 @@ pub(super) const NAMES: [&str; 35] = [
 
 /// The functions that work in a dry run, because they have no side effects and their results never
 /// change.
-const PURE_FUNCTIONS: [&str; 12] = [
+const PURE_FUNCTIONS: [&str; 13] = [
+    "group.duration",
     "load_module",
     "string_find",
     "string_split",
@@ -282,6 +284,7 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLo
         _ if name.starts_with("ip.") && context.shared.replay().is_some() => {
             create_replay_stub(lua, name, context)
         }
+        _ if name.starts_with("group.") => group::create_function(lua, name, context),
         _ if name.starts_with("ip.") => address::create_function(lua, name, &context),
         _ => cluster::create_function(lua, name, &context),
     }

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use flip_core::config::HookContext;
@@ -22,11 +22,24 @@ use crate::lua::api::cache::Cache;
 use crate::lua::api::locks::LockTable;
 use crate::lua::api::state::StateStore;
 use crate::lua::call::{self, Attempt, EntryPoint};
+use crate::lua::group::Groups;
 use crate::lua::host::{Host, Log, ScriptLogLevel, ScriptLogLine};
 use crate::lua::limits::{self, ScriptLimits};
 use crate::lua::recording::Recording;
 use crate::lua::sandbox::{self, Sandbox};
+use crate::lua::script::{Script, Scripts};
 use crate::process::launcher::Launcher;
+
+tokio::task_local!(static RESOURCE_CONTEXT: HookContext);
+
+/// Runs work for one resource of a group, within a call that has its permit already. Its programs
+/// run in the host's context if the resource or its system asks for that.
+pub(in crate::lua) fn as_resource<F: Future>(
+    context: HookContext,
+    work: F,
+) -> impl Future<Output = F::Output> {
+    RESOURCE_CONTEXT.scope(context, work)
+}
 
 /// Everything that calls share.
 pub(in crate::lua) struct EngineContext {
@@ -51,6 +64,9 @@ pub(in crate::lua) struct EngineContext {
     pub(in crate::lua) locks: LockTable,
     /// The values that scripts keep from call to call (`flip.state` and `flip.item_state`).
     pub(in crate::lua) state: StateStore,
+    pub(in crate::lua) groups: Groups,
+    /// The scripts for new calls; running calls keep theirs.
+    pub(super) scripts: RwLock<Scripts>,
     /// The directory at which relative paths begin.
     config_dir: Option<PathBuf>,
     /// The sum of the pauses that were skipped because answers are replayed.
@@ -76,10 +92,16 @@ impl EngineContext {
             cache: Cache::default(),
             locks: LockTable::default(),
             state: StateStore::default(),
+            groups: Groups::default(),
+            scripts: RwLock::new(setup.scripts.clone()),
             config_dir: setup.scripts.config_dir().map(PathBuf::from),
             skipped_time: Mutex::default(),
             recording: OnceLock::new(),
         })
+    }
+
+    pub(in crate::lua) fn script(&self, name: &str) -> Option<Arc<Script>> {
+        self.scripts.read().unwrap_or_else(PoisonError::into_inner).get(name).cloned()
     }
 
     /// Returns the addresses for `flip.ip`, which are opened when a script first uses them.
@@ -89,7 +111,8 @@ impl EngineContext {
 
     /// Returns the way to start the programs of a system's scripts.
     pub(in crate::lua) fn launcher(&self, system: &str) -> Launcher {
-        let is_on_host = lock(&self.host_systems).contains(system);
+        let is_on_host = lock(&self.host_systems).contains(system)
+            || RESOURCE_CONTEXT.try_with(|context| *context == HookContext::Host).unwrap_or(false);
         Launcher::new(system, if is_on_host { HookContext::Host } else { HookContext::Daemon })
     }
 
@@ -103,14 +126,16 @@ impl EngineContext {
     ) -> Attempt {
         let permits =
             if call.hook == ScriptHook::Observe { &self.observe_permits } else { &self.call_permits };
-        // The semaphores are never closed.
-        let _permit = permits.acquire().await;
+        // Calls that each waited for a second permit could block each other. The semaphores are
+        // never closed.
+        let has_permit = RESOURCE_CONTEXT.try_with(|_| ()).is_ok();
+        let _permit = if has_permit { None } else { Some(permits.acquire().await) };
         call::execute(self, call, entry, spent).await
     }
 
     /// Runs a call, and repeats it after a pause for as long as the script ends with `flip.later`.
     /// The attempts and pauses share the call's timeout.
-    pub(super) async fn execute_with_retries(
+    pub(in crate::lua) async fn execute_with_retries(
         self: &Arc<Self>,
         call: &ScriptCall,
         entry: &EntryPoint,

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use flip_core::config::{Interface, Item};
+use flip_core::config::{Interface, Item, System};
 use flip_runtime::os::lock;
 use serde_json::{Map, Value};
 
@@ -22,6 +22,10 @@ pub(in crate::lua) struct ScriptCaller {
     /// Names of scripts: each call uses the script that has the name at that time.
     pub(super) alive: String,
     pub(super) down: String,
+    /// True if the script gets one call for a whole item, although that may have addresses.
+    pub(super) is_service: bool,
+    /// The script under `via` of such a system, whose `preflight` counts too.
+    pub(super) via_of_service: Option<String>,
     pub(super) system: String,
     pub(super) settings: Mutex<CallSettings>,
 }
@@ -49,12 +53,25 @@ impl ScriptCaller {
         reason: &str,
         timeout: Duration,
     ) -> Vec<ScriptCall> {
-        let settings = lock(&self.settings);
         let name = if hook == ScriptHook::Down { &self.down } else { &self.alive };
-        let Some(script) = self.engine.script(name) else { return Vec::new() };
+        self.calls_of(name, !self.is_service, hook, item, reason, timeout)
+    }
+
+    fn calls_of(
+        &self,
+        script: &str,
+        is_per_address: bool,
+        hook: ScriptHook,
+        item: usize,
+        reason: &str,
+        timeout: Duration,
+    ) -> Vec<ScriptCall> {
+        let settings = lock(&self.settings);
+        let Some(script) = self.engine.script(script) else { return Vec::new() };
         let Some(spec) = settings.items.get(item) else { return Vec::new() };
 
-        item_arguments(spec)
+        let arguments = if is_per_address { item_arguments(spec) } else { vec![spec.own.clone()] };
+        arguments
             .into_iter()
             .map(|item_argument| ScriptCall {
                 own: item_argument,
@@ -96,15 +113,31 @@ impl ScriptCaller {
     }
 
     /// Calls `preflight` for each address of an item, up to the first failure.
-    pub(in crate::lua) async fn preflight(&self, item: usize) -> Result<(), String> {
-        let timeout = lock(&self.settings).timeout;
+    pub(in crate::lua) async fn preflight(&self, item: usize, reason: &str) -> Result<(), String> {
+        let (timeout, has_addresses) = {
+            let settings = lock(&self.settings);
+            (settings.timeout, settings.items.get(item).is_some_and(|item| item.ip.is_some()))
+        };
+
         // The hook `Observe` only selects the engine's separate permits for observations, so that a
         // slow `preflight` holds up no hook that moves an item.
-        for call in self.calls(ScriptHook::Observe, item, "preflight", timeout) {
+        let hook = ScriptHook::Observe;
+        let mut calls = self.calls(hook, item, reason, timeout);
+        if let Some(via) = self.via_of_service.as_ref().filter(|_| has_addresses) {
+            let is_per_address = true;
+            calls.extend(self.calls_of(via, is_per_address, hook, item, reason, timeout));
+        }
+
+        for call in calls {
             hook_result(self.engine.call_entry_point(call, EntryPoint::Preflight).await)?;
         }
         Ok(())
     }
+}
+
+/// Like [`item_arguments`], for the scripts under `alive` and `down` of a system, or under `via`.
+pub(in crate::lua) fn main_arguments(system: &System, item: &Item) -> Vec<Option<Map<String, Value>>> {
+    if system.hooks.gets_addresses { vec![item.own.clone()] } else { item_arguments(item) }
 }
 
 /// Returns the argument `item` of each call that a hook makes for an item. An item with addresses

@@ -1,7 +1,9 @@
 -- A resource agent as a resource of `resource_group`, by version 1.1 of the OCF Resource Agent API. The variables
 -- `CRM_meta_*` are not part of that, but Pacemaker sets them and most agents read them.
 
-type Agent = { spec: Settings, root: string, provider: string, type: string, instance: string }
+local daemon = (flip :: any).group
+
+type Agent = { spec: Settings, root: string, provider: string, type: string, instance: string, exec: any }
 -- The timeout of each action in milliseconds, and for each parameter whether it has to be given.
 type Metadata = { timeouts: { [string]: number }, is_required: { [string]: boolean } }
 
@@ -19,13 +21,10 @@ local METADATA_TTL_SECONDS = 3600
 local MAX_LOGGED_LINES = 20
 local ACTIONS = { "start", "stop", "monitor", "validate-all" }
 local ADDRESS_AGENTS = { "IPaddr", "IPaddr2", "IPv6addr" }
-local UNITS: { [string]: number } = { ms = 1, s = 1000, sec = 1000, m = 60000, min = 60000, h = 3600000 }
 
 -- Returns milliseconds. A number without a unit means seconds, as in the metadata.
 local function parse_duration(text: string): number?
-  local count, unit = string.match(text, "^(%d+)%s*(%a*)$")
-  local factor = UNITS[if unit == "" then "s" else unit or ""]
-  return if factor then (tonumber(count) :: number) * factor else nil
+  return if string.match(text, "^%d+$") then (tonumber(text) :: number) * 1000 else daemon.duration(text)
 end
 
 local function attribute(tag: string?, name: string): string?
@@ -74,10 +73,10 @@ end
 local function metadata_of(agent: Agent, max_age_seconds: number): Metadata?
   local path = path_of(agent)
   return flip.cached(`ocf: {path}`, max_age_seconds, function(): Metadata?
-    if flip.exec("test", { "-x", path }) ~= 0 then
+    if agent.exec("test", { "-x", path }) ~= 0 then
       return nil
     end
-    local _, xml = flip.exec(path, { "meta-data" }, { env = base_environment(agent), timeout = DEFAULT_TIMEOUT })
+    local _, xml = agent.exec(path, { "meta-data" }, { env = base_environment(agent), timeout = DEFAULT_TIMEOUT })
     return parse_metadata(xml)
   end)
 end
@@ -94,6 +93,9 @@ local function environment(agent: Agent, action: string, timeout: number, interv
   elseif interval > 0 and agent.spec.depth then
     env.OCF_CHECK_LEVEL = tostring(agent.spec.depth)
   end
+  -- With this, `Filesystem` refuses to mount an ordinary file system on all servers.
+  local clone_count = daemon.clone_count()
+  env.OCF_RESKEY_CRM_meta_clone_max = clone_count and tostring(clone_count)
   if flip.token then
     env.FLIP_TOKEN = flip.token
   end
@@ -134,7 +136,7 @@ local function run(agent: Agent, action: string, interval: number?): (number, st
   local options: ExecOptions = { env = env, timeout = timeout, tail = true }
 
   local began = os.clock()
-  local has_exited, code, _, stderr = pcall(flip.exec, path_of(agent), { action }, options)
+  local has_exited, code, _, stderr = pcall(agent.exec, path_of(agent), { action }, options)
   if not has_exited and (os.clock() - began) * 1000 >= timeout then
     -- The error ends with the agent's last line.
     local outcome = `{agent.type} {action} timed out after {timeout / 1000} s`
@@ -156,7 +158,7 @@ local function run(agent: Agent, action: string, interval: number?): (number, st
   return code, with_reason(outcome, lines)
 end
 
--- The name in `flip.item_state` of the note that this daemon has started the resource.
+-- The key of the note that this daemon has started the resource.
 local function started_key(agent: Agent): string
   return `ocf: started {agent.type} {agent.instance}`
 end
@@ -169,7 +171,7 @@ local function state(agent: Agent, is_probe: boolean): (string, string?)
 
   -- That is usual on a standby, where the service's disk is not mounted.
   local cannot_run = code == ERR_ARGS or code == ERR_INSTALLED or code == ERR_CONFIGURED
-  local has_never_run = cannot_run and not flip.item_state.get(started_key(agent))
+  local has_never_run = cannot_run and not daemon.get(started_key(agent))
   return if code == NOT_RUNNING or has_never_run then "stopped" else "failed", why
 end
 
@@ -194,22 +196,22 @@ end
 local function start(agent: Agent)
   check_supported(agent)
   -- Agents keep their state there, and expect their manager to create it.
-  flip.exec("mkdir", { "-p", "/run/resource-agents" })
+  agent.exec("mkdir", { "-p", "/run/resource-agents" })
 
   local code, why = run(agent, "start")
   if code ~= SUCCESS then
     error(why, 0)
   end
-  flip.item_state.set(started_key(agent), true)
+  daemon.set(started_key(agent), true)
 end
 
 local function stop(agent: Agent)
   local code, why = run(agent, "stop")
   -- An agent that could not start often cannot stop either, which must not keep the item from other servers.
-  if code ~= SUCCESS and (flip.item_state.get(started_key(agent)) or state(agent, true) ~= "stopped") then
+  if code ~= SUCCESS and (daemon.get(started_key(agent)) or state(agent, true) ~= "stopped") then
     error(why, 0)
   end
-  flip.item_state.set(started_key(agent), nil)
+  daemon.set(started_key(agent), nil)
 end
 
 local function preflight(agent: Agent, lacks: string)
@@ -264,7 +266,7 @@ local function check_spec(spec: Settings)
   end
 end
 
-local function new(spec: Settings, default_id: string): any
+local function new(spec: Settings, context: any): any
   check_spec(spec)
   local name = string.gsub(tostring(spec.agent), "^ocf::?", "")
   local qualified = if string.find(name, ":") then name else `heartbeat:{name}`
@@ -278,7 +280,8 @@ local function new(spec: Settings, default_id: string): any
     root = (spec.env or {}).OCF_ROOT or flip.env("OCF_ROOT") or "/usr/lib/ocf",
     provider = provider,
     type = agent_type,
-    instance = tostring(spec.id or default_id),
+    instance = context.id,
+    exec = context.exec,
   }
   return {
     is_address = table.find(ADDRESS_AGENTS, agent_type) ~= nil,
@@ -289,4 +292,8 @@ local function new(spec: Settings, default_id: string): any
   }
 end
 
-return { keys = { "agent", "params", "timeouts", "depth", "promotable", "validate", "id", "env" }, new = new }
+return {
+  keys = { "agent", "params", "timeouts", "depth", "promotable", "validate", "id", "env" },
+  new = new,
+  name_of = function(spec: Settings): string return string.match(tostring(spec.agent), "[^:]*$") :: string end,
+}

@@ -1,170 +1,305 @@
--- The hooks of the scripts `systemd` and `ocf`. An item is a group of resources: units, OCF agents and addresses. They
--- start in order and stop in reverse, because each may depend on those before it.
+-- The hooks of the scripts `services_up`, `systemd` and `ocf`. An item is a group of resources: units, OCF agents,
+-- commands, scripts and addresses. They start in order and stop in reverse, because each may depend on those before it.
 
-local ip_range = require("@flip/ip_range")
+local address_resource = require("@flip/address_resource")
+local command_resource = require("@flip/command_resource")
 local ocf_agent = require("@flip/ocf_agent")
+local script_resource = require("@flip/script_resource")
 local systemd_unit = require("@flip/systemd_unit")
 
--- "failed" is all that is neither running nor cleanly stopped.
-type State = "running" | "stopped" | "failed"
+-- The daemon's part:
+--
+--   get(key), set(key, value)   notes that last until `down`, and that the guard gets after a crash of the daemon
+--   list(names)                 the resources for the status
+--   report(name, state, why)    the state of one of them; with a reason, it counts as a failure
+--   addresses(action)           "add", "remove" or "look" for the addresses of `services`
+--   exec, call                  a program in the host's context, and a function of another script
+--   duration(text)              a time as flip reads it, in milliseconds
+--   clone_count()               the number of servers of a replicated item
+local daemon = (flip :: any).group
+
+-- "pending" is a start or a stop by somebody else. "failed" is all that is not running, pending or cleanly stopped.
+type State = "running" | "pending" | "stopped" | "failed"
 -- What a standby lacks of the resources before this one.
 type Lack = "nothing" | "addresses" | "anything"
+-- All that makes a resource. Its `id` follows from its position, unless it has its own.
+type Definition = { spec: Settings, id: string, name: string }
 -- The functions raise an error if they fail.
 type Resource = {
+  definition: Definition,
   is_address: boolean,
   -- A probe is a question about a resource that need not be running.
   state: (is_probe: boolean) -> (State, string?),
   start: () -> (),
   stop: () -> (),
+  -- Called instead of `start` if the resource is running.
+  confirm: (() -> ())?,
   preflight: ((lacks: Lack) -> ())?,
   announce: (() -> ())?,
 }
-
-local function new_address(spec: Settings, _: any, config: Settings): Resource
-  local parts = string.split(tostring(spec.ip), "@")
-  local address, interface = parts[1], parts[2] or config.interface or "auto"
-  if not ip_range.canonical((string.gsub(address, "/%d+$", ""))) then
-    error("`ip` must be an address such as 10.0.0.50, 10.0.0.50/24 or 10.0.0.50/24@eth0", 0)
-  end
-
-  local function check_link()
-    local problem = flip.ip.link_problem(address, interface)
-    if problem then
-      error(problem, 0)
-    end
-  end
-
-  return {
-    is_address = true,
-    state = function(_: boolean): (State, string?)
-      if not flip.ip.has(address, interface) then
-        return "stopped", `{address} is missing`
-      end
-      local problem = flip.ip.link_problem(address, interface)
-      return if problem then "failed" else "running", problem
-    end,
-    preflight = function(lacks: Lack)
-      -- An earlier resource, such as a VPN, may create the link.
-      if lacks ~= "anything" then
-        check_link()
-      end
-    end,
-    start = function()
-      check_link()
-      flip.ip.add(address, interface)
-    end,
-    stop = function() flip.ip.del(address, interface) end,
-    announce = function() flip.ip.announce(address, interface) end,
-  }
-end
+type Group = { resources: { Resource }, new_resource: (Definition) -> Resource }
 
 -- The first of the keys of each kind selects it.
-local KINDS: { any } = { ocf_agent, systemd_unit, { keys = { "ip" }, new = new_address } }
+local KINDS: { any } = { script_resource, ocf_agent, systemd_unit, command_resource, address_resource }
+-- These keys change without a restart. flip-core has the same list.
+local PASSIVE_KEYS = { "name", "timeouts" }
+local PENDING_POLL_INTERVAL = 250
 
-local function new_resource(spec: any, name: string, config: Settings): Resource
+local function kind_of(spec: any): any
   for _, kind in KINDS do
-    if type(spec) ~= "table" or spec[kind.keys[1]] == nil then
-      continue
+    if type(spec) == "table" and spec[kind.keys[1]] ~= nil then
+      return kind
     end
-
-    for key in spec :: Settings do
-      if not table.find(kind.keys, key) then
-        error(`unknown key \`{key}\`; expected {table.concat(kind.keys, ", ")}`, 0)
-      end
-    end
-    return kind.new(spec, name, config)
   end
-  error("expected a resource with one of the keys `agent`, `unit` and `ip`", 0)
+  error("expected a resource with one of the keys `unit`, `agent`, `start`, `script` and `ip`", 0)
 end
 
--- Starts the first resource that is not running, and restarts those after it.
-local function alive(group: { Resource })
+local function check_keys(spec: Settings, kind: any)
+  for key in spec do
+    if not kind.takes_any_key and key ~= "name" and not table.find(kind.keys, key) then
+      error(`unknown key \`{key}\`; expected {table.concat(kind.keys, ", ")}, name`, 0)
+    end
+  end
+  if spec.name ~= nil and (type(spec.name) ~= "string" or not string.match(spec.name, "^[^%s%c]+$")) then
+    error("the `name` of a resource must be one word", 0)
+  end
+end
+
+local function is_equal(a: any, b: any, ignored: { string }?): boolean
+  if type(a) ~= "table" or type(b) ~= "table" then
+    return a == b
+  end
+  for _, keys in { a, b } do
+    for key in keys do
+      if not table.find(ignored or {}, key) and not is_equal(a[key], b[key]) then
+        return false
+      end
+    end
+  end
+  return true
+end
+
+local function with_name(name: string, why: any): string
+  local text = tostring(why)
+  return if string.sub(text, 1, #name + 1) == `{name} ` then text else `{name}: {text}`
+end
+
+-- Calls a function of a resource, and puts its name before an error.
+local function named(resource: Resource, action: (...any) -> ...any, argument: any): (any, any)
+  local has_succeeded, result, why = pcall(action, argument)
+  if not has_succeeded then
+    error(with_name(resource.definition.name, result), 0)
+  end
+  return result, why
+end
+
+-- Starts or stops a resource, and tells the status.
+local function change(resource: Resource, action: () -> (), during: string, after: State)
+  local name = resource.definition.name
+  daemon.report(name, during)
+  local has_succeeded, why = pcall(named, resource, action, nil)
+  daemon.report(name, if has_succeeded then after else "failed", why)
+  if not has_succeeded then
+    error(why, 0)
+  end
+end
+
+local function start(resource: Resource)
+  change(resource, resource.start, "starting", "running")
+end
+
+local function stop(resource: Resource)
+  change(resource, resource.stop, "stopping", "stopped")
+end
+
+local function state_of(resource: Resource, is_probe: boolean): (State, string?)
+  return named(resource, resource.state, is_probe)
+end
+
+-- Returns the resources that `alive` has started by an earlier definition, from the first that differs now.
+local function obsolete_resources(group: Group): { Resource }
+  local obsolete = {}
+  for at, former in (daemon.get("definitions") or {}) :: { Definition } do
+    local resource = group.resources[at]
+    local is_same = resource
+      and resource.definition.id == former.id
+      and is_equal(resource.definition.spec, former.spec, PASSIVE_KEYS)
+    if #obsolete > 0 or not is_same then
+      table.insert(obsolete, group.new_resource(former))
+    end
+  end
+  return obsolete
+end
+
+-- Returns all that may be running here, in the order of its start.
+local function possible_resources(group: Group): { Resource }
+  local obsolete = obsolete_resources(group)
+  return table.move(obsolete, 1, #obsolete, #group.resources + 1, table.clone(group.resources))
+end
+
+local function stop_obsolete_resources(group: Group)
+  local obsolete = obsolete_resources(group)
+  for at = #obsolete, 1, -1 do
+    stop(obsolete[at])
+  end
+
+  local definitions = {}
+  for at, resource in group.resources do
+    definitions[at] = resource.definition
+  end
+  daemon.set("definitions", definitions)
+end
+
+-- Returns the state in which a resource is after a start or a stop by somebody else.
+local function settled_state(resource: Resource, is_probe: boolean): State
+  local state = state_of(resource, is_probe)
+  while state == "pending" do
+    daemon.report(resource.definition.name, state)
+    flip.sleep(PENDING_POLL_INTERVAL)
+    state = state_of(resource, is_probe)
+  end
+  return state
+end
+
+-- Starts the first resource that is new, is not running or is to be restarted, and restarts those after it.
+local function alive(group: Group)
+  stop_obsolete_resources(group)
+
+  local resources = group.resources
+  local restart = daemon.get("restart")
+  daemon.set("restart", nil)
+
   -- A probe may be too shallow to show the fault that `observe` has found.
   local is_repair = flip.reason == "drift"
   local first, state = 1, "running"
-  while first <= #group do
-    state = group[first].state(not is_repair)
+  while first <= #resources do
+    local resource = resources[first]
+    state = if resource.definition.name == restart then "failed" else settled_state(resource, not is_repair)
     if state ~= "running" then
       break
     end
+
+    if resource.confirm then
+      named(resource, resource.confirm, nil)
+    end
+    daemon.report(resource.definition.name, "running")
     first += 1
   end
-  if first > #group then
+  if first > #resources then
     return
   end
 
-  for at = #group, first + 1, -1 do
-    if group[at].state(true) ~= "stopped" then
-      group[at].stop()
+  for at = #resources, first + 1, -1 do
+    if state_of(resources[at], true) ~= "stopped" then
+      stop(resources[at])
     end
   end
   -- After a crash, `stop` removes pid files and the like.
   if state == "failed" or is_repair then
-    group[first].stop()
+    stop(resources[first])
   end
 
-  for at = first, #group do
-    group[at].start()
+  for at = first, #resources do
+    start(resources[at])
   end
 end
 
-local function down(group: { Resource })
+local function down(group: Group)
+  local resources = possible_resources(group)
+
   -- Another server will take the item in any case, so a service that does not stop must at least lose its clients.
   local done: { [number]: boolean } = {}
-  for at = #group, 1, -1 do
-    done[at] = flip.reason == "lease_lost" and group[at].is_address and pcall(group[at].stop)
+  for at = #resources, 1, -1 do
+    done[at] = flip.reason == "lease_lost" and resources[at].is_address and pcall(stop, resources[at])
   end
 
-  for at = #group, 1, -1 do
+  for at = #resources, 1, -1 do
     if not done[at] then
-      group[at].stop()
+      stop(resources[at])
     end
   end
+  daemon.set("definitions", nil)
+  daemon.set("restart", nil)
 end
 
-local function observe(group: { Resource }): (boolean, string?)
+local function observe(group: Group): (boolean, string?)
   -- After a crash of the daemon, any trace of the item calls for `down`.
   if flip.reason == "adopted" then
-    for _, resource in group do
-      if resource.state(true) ~= "stopped" then
+    for _, resource in possible_resources(group) do
+      if state_of(resource, true) ~= "stopped" then
         return true, nil
       end
     end
     return false, "it is stopped"
   end
 
-  for _, resource in group do
-    local state, why = resource.state(false)
-    if state ~= "running" then
-      flip.log.warn(why)
-      return false, why
+  for _, resource in group.resources do
+    local name = resource.definition.name
+    local state, why = state_of(resource, false)
+    if state ~= "running" and state ~= "pending" then
+      local reason = with_name(name, why)
+      daemon.report(name, "failed", reason)
+      flip.log.warn(reason)
+      return false, reason
     end
+    daemon.report(name, state)
   end
   return true, nil
 end
 
-local function preflight(group: { Resource })
+local function preflight(group: Group)
   local lacks: Lack = "nothing"
-  for _, resource in group do
+  for _, resource in group.resources do
     if resource.preflight then
-      resource.preflight(lacks)
+      named(resource, resource.preflight, lacks)
     end
     lacks = if resource.is_address and lacks ~= "anything" then "addresses" else "anything"
   end
 end
 
-local function announce(group: { Resource })
-  for _, resource in group do
+local function announce(group: Group)
+  for _, resource in group.resources do
     if resource.announce then
-      resource.announce()
+      named(resource, resource.announce, nil)
     end
   end
 end
 
--- Returns a script. `single` describes the resource of an item without a `group`, from the settings in `keys`.
-local function script(keys: { string }, single: (name: string, config: Settings) -> Settings): Script
-  local function group_of(name: string, config: Settings): { Resource }
-    local specs = config.group or { single(name, config) }
+-- Returns the definitions of an item's resources. No two have the same name.
+local function definitions_of(item: string, specs: { any }, config: Settings, is_services: boolean): { Definition }
+  local definitions: { Definition } = {}
+  local is_taken: { [string]: boolean } = {}
+  local follows_address = false
+  for at, spec in specs do
+    local kind = kind_of(spec)
+    local is_address = kind == address_resource
+    local name = tostring(spec.name or kind.name_of(spec))
+
+    if is_address and is_services then
+      -- flip has validated the addresses, which follow each other, and sees their changes itself.
+      spec = if follows_address then nil else { ip = true }
+    else
+      check_keys(spec, kind)
+      spec = if is_address then { ip = spec.ip, interface = spec.interface or config.interface } else spec
+    end
+    follows_address = is_address
+
+    if spec then
+      name = if is_taken[name] then `{name}-{at}` else name
+      is_taken[name] = true
+      table.insert(definitions, { spec = spec, id = spec.id or `{item}-{at}`, name = name })
+    end
+  end
+  return definitions
+end
+
+-- Returns a script. `single` describes the resource of an item without a `group`, from the settings in `keys`. The
+-- variant "services" has real addresses, and runs agents and commands in the host's context.
+local function script(keys: { string }, single: (name: string, config: Settings) -> Settings, variant: string?): Script
+  local is_services = variant == "services"
+
+  local function group_of(item: string, config: Settings): Group
+    local specs = config.group or { single(item, config) }
     if type(specs) ~= "table" or #specs == 0 then
       error("`group` must be a list of resources", 0)
     end
@@ -174,18 +309,39 @@ local function script(keys: { string }, single: (name: string, config: Settings)
       end
     end
 
-    local group = {}
-    for at, spec in specs :: { any } do
-      table.insert(group, new_resource(spec, `{name}-{at}`, config))
-    end
+    specs = table.clone(specs)
     if config.ip then
-      table.insert(group, new_resource({ ip = config.ip }, name, config))
+      table.insert(specs, { ip = config.ip })
     end
-    return group
+
+    local function new_resource(definition: Definition): Resource
+      local exec = if is_services then daemon.exec else flip.exec
+      local context = { id = tostring(definition.id), is_services = is_services, exec = exec, config = config }
+      local resource = kind_of(definition.spec).new(definition.spec, context)
+      resource.definition = definition
+      return resource
+    end
+
+    local resources = {}
+    for at, definition in definitions_of(item, specs, config, is_services) do
+      resources[at] = new_resource(definition)
+    end
+    return { resources = resources, new_resource = new_resource }
   end
 
-  local function hook(action: ({ Resource }) -> ...any): Hook
-    return function(_, config) return action(group_of(flip.item, config)) end
+  local function hook(action: (Group) -> ...any): Hook
+    return function(_, config)
+      local group = group_of(flip.item, config)
+      -- A precheck is about a definition that is not in use.
+      if flip.reason ~= "precheck" then
+        local names = {}
+        for at, resource in group.resources do
+          names[at] = resource.definition.name
+        end
+        daemon.list(names)
+      end
+      return action(group)
+    end
   end
 
   local function validate_config(config: Settings, items: { Settings }): (boolean, string?)
@@ -198,9 +354,11 @@ local function script(keys: { string }, single: (name: string, config: Settings)
     return true, nil
   end
 
-  return {
+  local hooks: any = {
     settings = { "group", "ip", "interface", table.unpack(keys) },
     runs_services = true,
+    runs_groups = true,
+    gets_addresses = is_services,
     observe_interval = 10000,
     alive = hook(alive),
     down = hook(down),
@@ -209,6 +367,7 @@ local function script(keys: { string }, single: (name: string, config: Settings)
     announce = hook(announce),
     validate_config = validate_config,
   }
+  return hooks
 end
 
 return { script = script }

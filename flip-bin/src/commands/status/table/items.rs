@@ -12,12 +12,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use flip_core::config::ItemMode;
 use flip_core::event::ItemState;
 use flip_core::hint::shell_operand;
 use flip_core::status::{AnnouncementStatus, CheckHealth, FailureStatus, HolderStatus, ItemStatus, Status};
 
 use super::{format_remaining, item_style};
 use crate::commands::output::pluralize;
+use crate::commands::status::details::{ItemDetails, describe_failures};
 use crate::commands::table::{DIM, GREEN, RED, TableCell, YELLOW, header_row, plain_row};
 use crate::shared::durations::format_age;
 use crate::shared::status_queries::active_servers;
@@ -38,23 +40,25 @@ type GroupKey = [String; 3];
 
 /// Returns the table of all items. A server that cannot hold several items of a system for one
 /// reason has one row for all of them.
-pub fn items_table(status: &Status, age: Duration) -> Vec<Vec<TableCell>> {
+pub fn items_table(status: &Status, details: &ItemDetails, age: Duration) -> Vec<Vec<TableCell>> {
     let is_healthy = status.healthy();
     let mut rows = Vec::new();
     let mut group_sizes: BTreeMap<GroupKey, usize> = BTreeMap::new();
     for item in &status.items {
         for mut row in item_rows(item, &status.node, age) {
             explain_failure(&mut row, item, status, is_healthy);
-            let group = group_key(&row, item);
+            show_mode(&mut row, details.mode(item));
+            let resources = resource_rows(&row, item, details);
+            let group = group_key(&row, item).filter(|_| resources.is_empty());
             if let Some(group) = &group {
                 *group_sizes.entry(group.clone()).or_default() += 1;
             }
-            rows.push((item, row, group));
+            rows.push((item, row, group, resources));
         }
     }
 
     let mut table = vec![header_row(&["SYSTEM", "ITEM", "ISOLATED", "SERVER", "STATE", "SINCE", "NOTES"])];
-    for (item, row, group) in rows {
+    for (item, row, group, resources) in rows {
         let count = match group {
             Some(group) => group_sizes.remove(&group),
             None => Some(1),
@@ -69,8 +73,54 @@ pub fn items_table(status: &Status, age: Duration) -> Vec<Vec<TableCell>> {
         let since = row.since_ms.map_or_else(|| "-".to_owned(), |ms| format_age(ms, age));
         cells.extend([row.holder, row.state, TableCell::plain(since), row.notes]);
         table.push(cells);
+        table.extend(resources);
     }
     table
+}
+
+fn show_mode(row: &mut ItemRow, mode: ItemMode) {
+    match (mode, row.state.text.as_str()) {
+        (ItemMode::Stopped, "nowhere") => {
+            row.holder = TableCell::plain("-");
+            row.state = styled(mode.name(), YELLOW);
+            row.notes = TableCell::plain("");
+        }
+        (ItemMode::Paused, "active") => row.state = styled(mode.name(), YELLOW),
+        _ => {}
+    }
+}
+
+/// Returns the rows that go below that of a service on a server: all resources of a group that is
+/// there, and otherwise those that have failed.
+fn resource_rows(row: &ItemRow, item: &ItemStatus, details: &ItemDetails) -> Vec<Vec<TableCell>> {
+    let is_row_of = |holder: &&HolderStatus| {
+        holder.server == row.holder.text && [holder.state.name(), "paused"].contains(&row.state.text.as_str())
+    };
+    let Some(holder) = item.holders.iter().find(is_row_of) else { return Vec::new() };
+
+    let resources = details.resources_of(&item.system, &item.item).filter(|it| it.server == holder.server);
+    let shows_all = holder.state != ItemState::Failing && resources.clone().count() > 1;
+    let is_watched = details.mode(item) != ItemMode::Paused && !details.modes.checks_paused;
+
+    let mut rows = Vec::new();
+    for resource in resources.filter(|it| shows_all || it.failures > 0 || it.state == "pending") {
+        let state = match resource.state.as_str() {
+            "running" if !is_watched => styled("unwatched", YELLOW),
+            "running" => styled("running", GREEN),
+            "failed" => styled("failed", RED),
+            "stopped" => styled("stopped", DIM),
+            other => styled(other, YELLOW),
+        };
+
+        let mut cells = plain_row(&["", &format!("  {}", resource.name), "", &holder.server]);
+        cells.extend([
+            state,
+            TableCell::plain(""),
+            TableCell::plain(describe_failures(resource).unwrap_or_default()),
+        ]);
+        rows.push(cells);
+    }
+    rows
 }
 
 /// Adds the problem that a server reports to its row. A server that only fails a role check, which

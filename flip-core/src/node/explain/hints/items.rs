@@ -3,17 +3,19 @@
 //! A *hint* describes a problem to the operator, with steps that solve it: commands (`run`) or
 //! advice in words (`act`). `hints.rs` collects the hints for `flip status`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::event::ItemState;
-use crate::base::fitness::Fitness;
+use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::ItemRef;
 use crate::catalog::{Edit, HOME};
-use crate::config::{Check, Failback};
+use crate::config::{Check, Failback, ItemMode};
 use crate::io::Command;
 use crate::node::explain::Observer;
 use crate::node::items::base::LowerLayers;
-use crate::report::hint::{OperatorHint, StepPrecondition, join_first_names, join_names, pluralize};
+use crate::report::hint::{
+    OperatorHint, StepPrecondition, join_first_names, join_names, pluralize, shell_operand,
+};
 
 /// Maximum number of hints about items without a holder. More would hide the others.
 const MAX_UNHELD_HINTS: usize = 3;
@@ -34,6 +36,7 @@ impl Observer<'_> {
                 || self.is_active_on_reachable_server(at);
             // An item with an external owner is not missing: a host has it outside of flip.
             if cx.config.item_at(at).retired
+                || cx.config.item_at(at).mode == ItemMode::Stopped
                 || has_server
                 || self.items.external_owner(self.base, at).is_some()
             {
@@ -48,6 +51,38 @@ impl Observer<'_> {
         let hints =
             unheld.iter().filter_map(|((system, servers), items)| self.unheld_hint(*system, servers, items));
         hints.take(MAX_UNHELD_HINTS).collect()
+    }
+
+    pub(super) fn stopped_items_hint(&self) -> Option<OperatorHint> {
+        let names = self.items_in_mode(ItemMode::Stopped);
+        let command = format!("flip item start {}", shell_operand(names.first()?));
+        let verb = pluralize(names.len(), "is", "are");
+        Some(OperatorHint::new(format!("{} {verb} stopped until `{command}`", join_first_names(&names))))
+    }
+
+    /// Returns a hint for each service that stays away from servers on which it has failed.
+    pub(super) fn ban_hints(&self) -> impl Iterator<Item = OperatorHint> {
+        let cx = &self.base.cx;
+        let failing = self.base.gossip.facts.failing_items().filter_map(|id| cx.find_item(id));
+        let services: BTreeSet<_> =
+            failing.filter(|at| cx.config.systems[at.system].hooks.runs_services).collect();
+
+        let hints = services.into_iter().filter_map(|at| {
+            let is_banned = |server: &usize| self.fault_on(*server, at) == Some(FaultKind::Hooks);
+            let servers: Vec<_> = cx.config.allowed_servers(at).filter(is_banned).collect();
+            if servers.is_empty() || !self.is_active_on_reachable_server(at) {
+                return None;
+            }
+
+            let name = &cx.config.item_at(at).name;
+            let problem = format!(
+                "{name} has failed on {}, and stays away from there",
+                join_first_names(&cx.ids(&servers))
+            );
+            let is_fixed = StepPrecondition::Wish("once you have fixed the cause".to_owned());
+            Some(OperatorHint::new(problem).run(is_fixed, Command::Retry { item: name.clone() }))
+        });
+        hints.take(MAX_UNHELD_HINTS)
     }
 
     /// Returns whether a server that answers has an item.

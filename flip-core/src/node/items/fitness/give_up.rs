@@ -4,7 +4,8 @@
 //!  Active ──▶ `giving_up` is set ──▶ `down` hook ──▶ Failing ──── cool-down ────▶ Standby
 //! ```
 //!
-//! The *cool-down* is the time for which the item stays `Failing`. The usual reasons to give an
+//! The *cool-down* is the time for which the item stays `Failing`. A service stays so for
+//! longer (`bans`). The usual reasons to give an
 //! item up are these:
 //!
 //! - The item's hooks have failed (`hooks`).
@@ -79,6 +80,12 @@ impl Items {
     pub(crate) fn enter_failing(&mut self, base: &mut LowerLayers, at: ItemRef) {
         self.set_state(base, at, ItemState::Failing, Reason::HookFailed);
         self.fitness.schedule_probation_check(base);
+
+        // A foreign host that uses the address says nothing against this server.
+        let item = self.table.item(at);
+        if item.reason != Reason::Conflict {
+            self.table.bans.impose(&mut base.cx, at, item.hooks.error.clone().unwrap_or_default());
+        }
 
         let now = base.cx.now;
         let trial_cool_down = self.fitness.trial_cool_down(base, &self.table, at);

@@ -370,5 +370,5 @@ pub(crate) fn do_driver_reports_still_apply(at: ItemRef, to: &IndexMap, old: &Mo
     let Some(after) = to.item(at) else { return false };
     let system = &new.systems[after.system];
     let is_same_system = old.systems[at.system].is_same_for_hooks(system);
-    is_same_system && system.are_specs_same_for_hooks(old.item_at(at), new.item_at(after))
+    is_same_system && system.keeps_instance_of_spec(old.item_at(at), new.item_at(after))
 }

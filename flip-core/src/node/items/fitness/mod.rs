@@ -13,6 +13,7 @@
 //!
 //! A running `notify` program is no fault, but travels in the same report.
 
+pub(super) mod bans;
 pub(crate) mod checks;
 mod give_up;
 pub(super) mod link_state;

@@ -13,7 +13,7 @@
 //!
 //! An item that was missing counts as not served until `observe` finds it again. An error of
 //! `observe` stops nothing, but `fall` errors in a row are a fault that the status reports.
-//! `flip freeze --checks` pauses the calls, and with them the repairs.
+//! `flip item pause` and `flip freeze --checks` pause the calls, and with them the repairs.
 //!
 //! An item is *contested* while another server may have asked the cloud provider to route it there.
 //! That request may still take effect after the other server has gone. So when a contest ends, the
@@ -133,7 +133,7 @@ impl Items {
         let interval = system.hooks.observe_interval.or(monitor.script_interval);
         let Some(interval) = interval.or(system.hooks.default_observe_interval) else { return };
         // A running call needs no timer, because its result schedules another step of the item.
-        if monitor.started_at.is_some() || base.cx.config.checks_pause || !self.is_sole_holder(base, at) {
+        if monitor.started_at.is_some() || base.cx.config.is_paused(at) || !self.is_sole_holder(base, at) {
             return;
         }
 
@@ -201,7 +201,7 @@ impl Items {
         // item.
         let item = self.table.item_mut(at);
         let is_outdated = item.hooks.alive_started_at.is_some_and(|alive| alive > started_at);
-        if !needs_repair || !is_sole_holder || is_outdated || base.cx.config.checks_pause {
+        if !needs_repair || !is_sole_holder || is_outdated || base.cx.config.is_paused(at) {
             return;
         }
 
@@ -231,8 +231,9 @@ impl Items {
     /// Returns whether an item is at rest here, and no other server has it or wants it.
     fn is_sole_holder(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let item = self.table.item(at);
-        let is_at_rest =
-            item.state == ItemState::Active && item.hooks.running.is_none() && !item.drift.must_rerun_alive;
+        let has_hook =
+            item.hooks.running.is_some() || item.hooks.restart.is_some() || item.drift.must_rerun_alive;
+        let is_at_rest = item.state == ItemState::Active && !has_hook;
         is_at_rest
             && base.members.has_quorum
             && self.assignment.is_assigned_here(base, at)
@@ -260,7 +261,7 @@ impl ItemTable {
 
         // During a freeze, no call could show that the item has come up.
         let is_starting = item.reason == Reason::Drift || item.monitor.since_start == Sighting::MissedEarly;
-        (is_starting && item.monitor.was_missing && !base.cx.config.checks_pause)
+        (is_starting && item.monitor.was_missing && !base.cx.config.is_paused(at))
             .then_some(FaultKind::Missing)
     }
 }

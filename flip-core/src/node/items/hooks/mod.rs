@@ -18,6 +18,7 @@
 pub(super) mod down_limit;
 mod observed;
 pub(super) mod post;
+pub(crate) mod restart;
 mod retry;
 pub(crate) mod running;
 
@@ -67,6 +68,10 @@ impl Items {
             item.reason = reason;
         }
 
+        if action == HookAction::Down && reason == Reason::HealthCheck {
+            self.ban_if_own_check_fails(base, at);
+        }
+
         self.set_state(base, at, state, reason);
         self.call_hook(base, at, action, reason);
     }
@@ -79,7 +84,8 @@ impl Items {
             HookAction::Down | HookAction::Announce => None,
         };
         let lifetime = lifetime.unwrap_or(Lifetime::ENDLESS);
-        let has_lifetime = base.cx.released_by_kernel(at) && !base.cx.config.systems[at.system].is_embedded();
+        let has_lifetime =
+            base.cx.has_kernel_lifetime(at) && !base.cx.config.systems[at.system].is_embedded();
         if action == HookAction::Alive && has_lifetime {
             base.leases.record_hook_lifetime(&mut base.cx, at, lifetime);
         }
@@ -149,6 +155,7 @@ impl Items {
                 item.monitor.on_started(requested_delay);
                 // The item is here now, so no probe has to look for it on other hosts any more.
                 self.host.clear_probe_requirement(base, at);
+                self.table.bans.lift(&mut base.cx, at);
                 self.set_state(base, at, ItemState::Active, Reason::HookDone);
             }
             HookAction::Down => self.on_down_hook_succeeded(base, at, giving_up),
@@ -290,6 +297,8 @@ impl LocalItem {
 
         self.hooks.running = Some(id);
         self.hooks.not_before = None;
+        // Either hook does what a pending restart was to do.
+        self.hooks.restart.take_if(|_| action != HookAction::Announce);
         match action {
             HookAction::Alive => {
                 self.hooks.alive_started_at = Some(now);

@@ -96,12 +96,19 @@ impl Items {
         }
     }
 
-    /// Brings a missing item up again, or runs the `alive` hook of an active item that needs it.
+    /// Restarts an active item, brings a missing one up again, or runs an `alive` hook that is due.
     ///
     /// A missing item is released instead if another server reports that it holds the item, even if
     /// that server is about to fall silent. It has taken the item while this node was away.
     pub(crate) fn repair(&mut self, base: &mut LowerLayers, at: ItemRef) {
-        if self.table.item(at).holding.missing {
+        if let Some(restart) = self.table.item(at).hooks.restart {
+            self.begin_restart(base, at, restart);
+            return;
+        }
+
+        // The repair of a service's address would also start what an operator has stopped by hand.
+        let is_paused = base.cx.config.systems[at.system].hooks.runs_services && base.cx.config.is_paused(at);
+        if self.table.item(at).holding.missing && !is_paused {
             self.repair_missing(base, at);
             return;
         }

@@ -90,12 +90,13 @@ impl Items {
     /// Runs the failed hooks of an item again at once, because an operator has fixed the cause.
     pub(crate) fn retry(&mut self, base: &mut LowerLayers, name: &str) -> Result<String, String> {
         let found = base.cx.items_called(name)?;
-        let waiting: Vec<_> = found.iter().copied().filter(|at| self.awaits_retry(*at)).collect();
+        let waiting: Vec<_> = found.iter().copied().filter(|at| self.awaits_retry(base, *at)).collect();
         if waiting.is_empty() {
             return Err(self.nothing_to_retry_error(base, name, &found));
         }
 
         for at in waiting {
+            self.table.bans.lift(&mut base.cx, at);
             let item = self.table.item_mut(at);
             item.hooks.failures = 0;
             item.hooks.give_up_count = 0;
@@ -106,10 +107,10 @@ impl Items {
         Ok(format!("retrying {name} on {} now", base.cx.config.my().id))
     }
 
-    fn awaits_retry(&self, at: ItemRef) -> bool {
+    fn awaits_retry(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let item = self.table.item(at);
-        item.hooks.running.is_none()
-            && (item.hooks.not_before.is_some() || item.announcement.not_before.is_some())
+        let is_waiting = item.hooks.not_before.is_some() || item.announcement.not_before.is_some();
+        (item.hooks.running.is_none() && is_waiting) || self.table.bans.error(base.cx.item_id(at)).is_some()
     }
 
     /// Returns the error for an item that waits for no retry here, with the servers where it does.
@@ -134,8 +135,14 @@ impl Items {
 
 impl ItemTable {
     /// Returns what failed on an item here, for the operator.
-    pub(crate) fn failure(&self, at: ItemRef, now: Time) -> Option<FailureStatus> {
+    pub(crate) fn failure(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<FailureStatus> {
         let item = self.item(at);
+        let id = base.cx.item_id(at);
+        if item.state == ItemState::Failing && self.bans.applies(id) {
+            let error = self.bans.error(id)?.to_owned();
+            return Some(FailureStatus { error, failures: item.hooks.give_up_count.max(1), retry_ms: None });
+        }
+
         let retry = [item.hooks.not_before, item.announcement.not_before].into_iter().flatten().max();
         Some(FailureStatus {
             error: item.hooks.error.clone()?,

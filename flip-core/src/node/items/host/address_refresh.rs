@@ -93,11 +93,17 @@ impl Items {
     }
 
     fn is_on_interface(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        self.table.local_state(at) == ItemState::Active || self.is_script_at_work(base, at)
+    }
+
+    /// Returns whether a script starts or stops an item, and its address may be on its interface
+    /// for any part of that time. Under `via`, the script only runs after the address was added or
+    /// removed.
+    fn is_script_at_work(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        let system = &base.cx.config.systems[at.system];
         match self.table.local_state(at) {
-            ItemState::Active => true,
-            // `via` names a script that tells a cloud provider about the address. The address is on
-            // its interface already while that script runs.
-            ItemState::Acquiring => base.cx.config.systems[at.system].hooks.via.is_some(),
+            ItemState::Acquiring => system.has_script(),
+            ItemState::Releasing => system.hooks.gets_addresses,
             _ => false,
         }
     }
@@ -109,10 +115,8 @@ impl Items {
     pub(crate) fn on_refreshed(&mut self, base: &mut LowerLayers, id: u64, gone: &[usize]) {
         let Some(called) = base.leases.refreshes.remove(&id) else { return };
         for (_, at) in called.into_iter().filter(|(item, _)| gone.contains(item)) {
-            if base.cx.config.systems[at.system].hooks.via.is_some()
-                && self.table.local_state(at) == ItemState::Acquiring
-            {
-                // Its hook may not have added it yet.
+            // The hook may not have added it yet. A changed address comes with the restart.
+            if self.is_script_at_work(base, at) || self.table.item(at).hooks.restart.is_some() {
                 continue;
             }
 

@@ -91,7 +91,7 @@ impl Items {
         // of items by itself, addresses and the jobs of `flip run`, so such an item is an address
         // unless it is a job. An address on `lo` has no neighbours.
         let is_run = base.cx.config.systems[at.system].is_run();
-        let is_announced = !is_run && base.cx.released_by_kernel(at) && base.cx.has_neighbours(at);
+        let is_announced = !is_run && base.cx.has_kernel_lifetime(at) && base.cx.has_neighbours(at);
         if item.state != ItemState::Active || !is_announced {
             return None;
         }

@@ -3,15 +3,16 @@
 //!
 //! This is the only place that ranks the reasons. The first one that applies counts:
 //!
-//! 1. The config has removed or redefined the item, or has removed this server. Or the program
-//!    that embeds flip has stopped its system.
+//! 1. The config has removed or redefined the item, or has removed this server. Or an operator
+//!    has stopped the item, or the program that embeds flip its system.
 //! 2. This node shuts down.
 //! 3. A host has the item outside of flip, or this host has lost its own cluster address.
 //! 4. The item's link or check fails here, and its successor has yet to take it.
 //! 5. Its link is down here.
 //! 6. Its health checks fail here, or have no result yet.
-//! 7. Its lease has ended.
-//! 8. Placement assigns it to this server, or to another one.
+//! 7. It is a service that has failed here.
+//! 8. Its lease has ended.
+//! 9. Placement assigns it to this server, or to another one.
 //!
 //! While servers run different configs, placement may assign an item only to servers with another
 //! config, which may never take the item. Such an item is *stranded*, and a server with this node's
@@ -72,6 +73,11 @@ impl Items {
                 return ItemDemand::Unhealthy;
             }
             _ => {}
+        }
+        if matches!(state, ItemState::Standby | ItemState::Failing)
+            && self.table.bans.applies(base.cx.item_id(at))
+        {
+            return ItemDemand::Banned;
         }
         self.placement_demand(base, at, state)
     }

@@ -108,8 +108,9 @@ impl Items {
             base.leases.detach(base.cx.item_index.at(at));
         }
 
-        // The demand depends on this.
+        // The demand depends on these.
         self.fitness.relax_if_harmful(base, &mut self.table, &self.assignment, at);
+        self.update_ban_waiver(base, at);
 
         let demand = self.demand(base, at);
         // Each of these waits counts only the time for which its demand has lasted without a break.

@@ -38,6 +38,8 @@ pub(crate) enum ItemDemand {
     Unproven,
     /// Its checks fail here, and the config does not let it stay.
     Unhealthy,
+    /// It is a service that has failed here, and another server is left for it. It is not here.
+    Banned,
     /// It needs a lease, and has none that is long enough.
     LeaseExpired,
     /// It belongs here.
@@ -110,8 +112,8 @@ pub(crate) enum NextStep {
 pub(crate) const fn next(item: ItemSituation, demand: ItemDemand) -> NextStep {
     use HookAction::{Alive, Down};
     use ItemDemand::{
-        AwaitsSuccessor, CoexistsWithExternalCopy, ExternalCopyMayHaveMoved, ExternallyOwned, Gone, Here,
-        LeaseExpired, NoLink, OwnAddressLost, Shutdown, Stranded, Unhealthy,
+        AwaitsSuccessor, Banned, CoexistsWithExternalCopy, ExternalCopyMayHaveMoved, ExternallyOwned, Gone,
+        Here, LeaseExpired, NoLink, OwnAddressLost, Shutdown, Stranded, Unhealthy,
     };
     use ItemState::{Acquiring, Active, Failing, Releasing, Standby, Unclean};
     use NextStep::{
@@ -132,6 +134,7 @@ pub(crate) const fn next(item: ItemSituation, demand: ItemDemand) -> NextStep {
         (Standby, _) if item.stray => Run(Down, Reason::Drift),
         (Standby, NoLink { .. }) => Become(Failing, Reason::Unusable),
         (Standby, Unhealthy) => Become(Failing, Reason::HealthCheck),
+        (Standby, Banned) => Become(Failing, Reason::HookFailed),
         (Standby, _) => CancelAcquisition,
 
         (Acquiring | Active, Gone(reason)) => Run(Down, reason),
@@ -166,7 +169,7 @@ pub(crate) const fn next(item: ItemSituation, demand: ItemDemand) -> NextStep {
 
         (Failing, Gone(reason)) => Become(Standby, reason),
         (Failing, Shutdown { .. }) => NoChange,
-        (Failing, NoLink { .. } | Unhealthy) => CancelAcquisition,
+        (Failing, NoLink { .. } | Unhealthy | Banned) => CancelAcquisition,
         (Failing, _) => Recover,
 
         (Unclean, Shutdown { .. }) if item.retries_exhausted => NoChange,
@@ -214,6 +217,7 @@ mod tests {
             ("no link anywhere", ItemDemand::NoLink { stays: true }),
             ("unproven", ItemDemand::Unproven),
             ("unhealthy", ItemDemand::Unhealthy),
+            ("banned", ItemDemand::Banned),
             ("lease over", ItemDemand::LeaseExpired),
             ("here", ItemDemand::Here),
             ("unclaimed", ItemDemand::Stranded),

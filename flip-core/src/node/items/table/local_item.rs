@@ -12,6 +12,7 @@ use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 use crate::node::items::fitness::monitor::MonitorState;
 use crate::node::items::hooks::down_limit::DownLimit;
+use crate::node::items::hooks::restart::Restart;
 use crate::node::items::host::announce_reports::AnnouncementReport;
 use crate::node::items::moves::duplicate_holders::DuplicateHolder;
 use crate::node::items::moves::holder_probe::HolderProbe;
@@ -67,6 +68,7 @@ pub(crate) struct HookRuns {
     /// disappearing, its handler has resigned, or a foreign host uses its address. The item becomes
     /// `Failing` when the `down` hook has succeeded.
     pub(crate) giving_up: bool,
+    pub(crate) restart: Option<Restart>,
     /// True if its handler has resigned since the last `alive` hook began.
     pub(crate) has_resigned: bool,
 }

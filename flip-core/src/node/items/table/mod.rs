@@ -21,6 +21,7 @@ use crate::base::time::Time;
 use crate::config::Model;
 use crate::config::index_map::IndexMap;
 use crate::io::HookAction;
+use crate::node::items::fitness::bans::ServiceBans;
 use crate::node::items::hooks::post::PendingPostHooks;
 use crate::node::items::hooks::running::RunningHooks;
 use crate::node::items::moves::holder_probe::ProbeResponder;
@@ -47,6 +48,7 @@ pub(crate) struct ItemTable {
     /// The items that are not in standby here.
     pub(crate) not_in_standby: BTreeSet<ItemRef>,
     pub(crate) hooks: RunningHooks,
+    pub(crate) bans: ServiceBans,
     /// The changes that `post` hooks have to report.
     pub(crate) post_hooks: PendingPostHooks,
     /// The items that need a step, and the number of running hooks.
@@ -123,6 +125,7 @@ impl ItemTable {
             moving,
             not_in_standby,
             hooks,
+            bans: _,
             post_hooks,
             queue,
             facts_dirty: _,

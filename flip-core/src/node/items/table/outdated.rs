@@ -11,7 +11,7 @@ use crate::base::event::{Event, ItemState, Reason};
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
-use crate::config::WhenAllFail;
+use crate::config::{ItemMode, WhenAllFail};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::steps::next::ItemDemand;
@@ -60,7 +60,7 @@ impl Items {
         if base.members.is_removed() {
             return Some(Reason::Removed);
         }
-        if Self::is_stopped(base, at) {
+        if Self::is_stopped(base, at) || base.cx.config.item_at(at).mode == ItemMode::Stopped {
             return Some(Reason::Drain);
         }
         // The flag is set while retired or outdated items remain from an earlier config.
@@ -128,6 +128,7 @@ impl Items {
         let item = self.table.item(at);
         let is_unhealthy = self.fitness.check_fitness(at) == Fitness::Unhealthy;
         match (item.state, item.hooks.error.clone()) {
+            (ItemState::Active, _) if item.hooks.restart.is_some() => Adoption::Pending,
             (ItemState::Active, _) if self.stays_served(base, at) => Adoption::Served,
             (ItemState::Failing, _) if is_unhealthy => Adoption::Failed("its health check fails".into()),
             (ItemState::Failing | ItemState::Unclean, Some(error)) => Adoption::Failed(error),

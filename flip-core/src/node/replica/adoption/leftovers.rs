@@ -45,6 +45,10 @@ impl RetentionNeeds for LeftoverUsage<'_> {
         self.items.is_in_use_here(self.base, item)
     }
 
+    fn may_redefine_in_place(&self, item: ItemRef, keeps_addresses: bool) -> bool {
+        self.items.may_redefine_in_place(self.base, item, keeps_addresses)
+    }
+
     fn may_item_be_held(&self, item: ItemRef) -> bool {
         self.items.is_still_referenced(self.base, item, self.base.cx.now)
     }

@@ -37,6 +37,11 @@ impl Replica {
                 }
                 Ok(String::new())
             }
+            RequestedChange::Mode { system, item, mode } => {
+                let stamp = self.next_stamp(changes);
+                changes.set_mode(&mut self.catalog, (system, item), *mode, stamp);
+                Ok(format!("item {system}/{item} is set to {}", mode.name()))
+            }
             // Older releases read the voters from the catalog, so the set on which the voters have
             // agreed is copied there.
             RequestedChange::CopyVoters(voters) => {

@@ -298,6 +298,12 @@ impl Replica {
         if running.frozen.is_some() && composed.config().frozen.is_none() {
             changes.forget_stays(&mut self.catalog, composed.config(), stamp);
         }
+        crate::node::replica::modes::clean_up(
+            changes,
+            &mut self.catalog,
+            (running, composed.config()),
+            stamp,
+        );
     }
 
     /// Returns the warnings of `composed` that the config before the batch did not have, and that

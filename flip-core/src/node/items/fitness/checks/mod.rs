@@ -40,7 +40,7 @@ use crate::base::time::{Time, millis};
 use crate::config::ItemProperty;
 use crate::config::checks::PassesOn;
 use crate::config::index_map::IndexMap;
-use crate::config::{Check, Model, ModelSystem, WhenAllFail};
+use crate::config::{Check, ItemMode, Model, ModelSystem, WhenAllFail};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -55,6 +55,8 @@ pub(crate) struct HealthChecks {
     systems: Vec<Range<usize>>,
     /// The checks of each item that has its own.
     items: BTreeMap<ItemRef, Range<usize>>,
+    /// The items that an operator has paused. The checks of their system do not count for them.
+    paused: BTreeSet<ItemRef>,
     /// The items for which a check has no result here, while another server passes all checks.
     outranked: BTreeSet<ItemRef>,
     /// The runs that have not ended, by id, each with the index of its check in `trackers`.
@@ -83,6 +85,8 @@ impl HealthChecks {
             }
         }
 
+        let paused = config.item_modes().filter(|(_, mode)| *mode == ItemMode::Paused);
+        health.paused = paused.map(|(at, _)| at).collect();
         health.warming_up = !health.trackers.is_empty();
         health
     }
@@ -116,6 +120,7 @@ impl HealthChecks {
             trackers,
             systems: _,
             items: _,
+            paused: _,
             outranked,
             running,
             waiting,
@@ -165,12 +170,23 @@ impl HealthChecks {
 
     /// Returns the positions of those checks in `trackers`.
     fn check_indices(&self, at: ItemRef) -> impl Iterator<Item = usize> + use<> {
-        self.systems[at.system].clone().chain(self.items.get(&at).cloned().unwrap_or_default())
+        let of_system = if self.paused.contains(&at) { 0..0 } else { self.systems[at.system].clone() };
+        of_system.chain(self.items.get(&at).cloned().unwrap_or_default())
     }
 
     /// Returns the state of each of those checks.
     pub(super) fn check_states(&self, at: ItemRef) -> impl Iterator<Item = Fitness> {
-        self.checks_of(at).map(|tracker| tracker.state)
+        // Servers compare these by position, so the paused ones keep their places.
+        let paused = if self.paused.contains(&at) { self.systems[at.system].len() } else { 0 };
+        std::iter::repeat_n(Fitness::Fit, paused).chain(self.checks_of(at).map(|tracker| tracker.state))
+    }
+
+    /// Returns the error of a check that fails, and is the item's own.
+    pub(super) fn own_failure(&self, at: ItemRef) -> Option<String> {
+        let mut own = self.checks_of(at).filter(|tracker| tracker.at.item.is_some());
+        let failed = own.find(|tracker| tracker.fault() == Some(FaultKind::Check))?;
+        let (error, _) = failed.error.as_ref()?;
+        Some(format!("{}: {error}", failed.spec.kind))
     }
 
     /// Returns how fit this node is for an item, by its health checks.

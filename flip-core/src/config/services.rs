@@ -1,0 +1,182 @@
+//! Items that are groups: ordered lists of *resources*, such as units, agents and addresses.
+//!
+//! The built-in scripts `systemd` and `ocf` run such items, and so does `services_up`, the default
+//! handler of a system named `services`. The scripts read and validate the resources. The loader
+//! reads only the addresses of `services`, which take the same path as those of an `ip` system.
+
+use serde_json::{Map, Value};
+
+use super::ip::item::{self as ip_item, UnknownKeys};
+use super::parsed::{ParsedConfig, ParsedItem, ParsedSystem};
+use super::problem::Problems;
+use super::raw::JsonNode;
+use super::scripts::{GETS_ADDRESSES, NamedScript, has_function};
+use super::{Failback, HookContext, Item, Model, System, SystemKind, handlers, reference};
+use crate::base::hash::{HashContext, finalize_u64};
+use crate::base::id::ItemRef;
+
+/// The sections of the reference with the keys that flip reads from an item with addresses.
+const ADDRESS_SECTIONS: &[&str] = &["ip-items", "addresses"];
+
+/// Keys of a resource that take effect without a restart.
+const PASSIVE_KEYS: [&str; 2] = ["name", "timeouts"];
+
+type Resource = Map<String, Value>;
+
+/// Sets the defaults of each `services` system, and reads its addresses.
+pub(super) fn apply(
+    root: &JsonNode,
+    parsed: &mut ParsedConfig,
+    scripts: &[NamedScript],
+    problems: &mut Problems,
+) {
+    for system in &mut parsed.cluster.systems {
+        // A released config may have a script of its own under the same name.
+        system.is_services = has_function(&handlers::alive_name(system), GETS_ADDRESSES, scripts);
+        if !system.is_services {
+            continue;
+        }
+
+        if let Some(at) = system
+            .given_keys
+            .location_of("context")
+            .filter(|_| system.hooks.context == Some(HookContext::Daemon))
+        {
+            let message = "the agents and commands of services always run in the host's context";
+            problems.error(at, message, "remove this key");
+        }
+        if system.kind == SystemKind::Shard {
+            apply_defaults(system);
+        }
+
+        let name = &system.name.value;
+        let data =
+            ["system", "systems"].iter().find_map(|key| root.descendant(&["cluster", key, name, "data"]));
+        for entry in elements(data) {
+            let name =
+                entry.child("name").and_then(|name| name.value.as_string_lit().map(|it| it.value.clone()));
+            let item = system.items.iter_mut().find(|item| Some(item.name.value.as_str()) == name.as_deref());
+            if let Some(item) = item.filter(|item| item.addresses.is_empty()) {
+                read_addresses(&entry, item, problems);
+            }
+        }
+    }
+}
+
+/// A service must not run twice, and each move restarts it.
+fn apply_defaults(system: &mut ParsedSystem) {
+    if !system.given_keys.has("isolated") {
+        handlers::imply_drop(system);
+    }
+
+    if !system.given_keys.has("failback") {
+        system.given_keys.add_implied("failback", system.name.at.clone());
+        for item in system.items.iter_mut().filter(|item| !item.given_keys.has("failback")) {
+            item.policy.failback = Failback::Never;
+        }
+    }
+}
+
+fn elements(array: Option<JsonNode<'_>>) -> impl Iterator<Item = JsonNode<'_>> {
+    (0_usize..).map_while(move |at| array.as_ref()?.child(&at.to_string()))
+}
+
+/// Reads the entries of `group` that have `ip`, and the item's own `ip`, which comes last.
+fn read_addresses(entry: &JsonNode, item: &mut ParsedItem, problems: &mut Problems) {
+    let resources = elements(entry.child("group")).map(|node| (node, UnknownKeys::Rejected));
+    let resources = resources.chain([(entry.clone(), UnknownKeys::PassedToScript)]);
+
+    let mut next_position = None;
+    for (position, (node, unknown_keys)) in resources.enumerate() {
+        let Some(ip) = node.child("ip") else { continue };
+        if next_position.replace(position + 1).is_some_and(|expected| expected != position) {
+            let message = format!("the addresses of item `{}` do not follow each other", item.name);
+            let help = "they are added together, so list them in one place: \"ip\": [ADDRESS, ADDRESS]";
+            problems.error(&ip.at, message, help);
+        }
+
+        reject_keys_of_ip_systems(&node, problems);
+        let Some(read) = ip_item::read(&node, item.policy, unknown_keys, problems) else { continue };
+        item.addresses.extend(read.addresses);
+        item.ip_keys.mac = read.ip_keys.mac.or(item.ip_keys.mac.take());
+        item.ip_keys.notify = read.ip_keys.notify.or(item.ip_keys.notify.take());
+    }
+}
+
+fn reject_keys_of_ip_systems(node: &JsonNode, problems: &mut Problems) {
+    for key in ["first", "global", "pool"] {
+        if let Some(value) = node.child(key) {
+            problems.error(&value.at, format!("`{key}` is supported only in ip systems"), "remove this key");
+        }
+    }
+}
+
+impl<L> System<L> {
+    /// Returns whether its items may have addresses that flip itself adds.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_addresses(&self) -> bool {
+        self.alive == super::IP_UP || self.hooks.gets_addresses
+    }
+
+    /// Returns the resources of an item with these settings, as far as a change of them needs a
+    /// restart. An address is only a placeholder if flip itself adds it.
+    pub(crate) fn resources(&self, name: &str, own: Option<&Resource>) -> Vec<Resource> {
+        let mut settings = self.config.clone();
+        settings.extend(own.cloned().unwrap_or_default());
+        let trailing_address = settings.remove("ip").map(|ip| Map::from_iter([("ip".to_owned(), ip)]));
+        let interface = settings.remove("interface");
+
+        let mut resources: Vec<Resource> = match settings.remove("group") {
+            Some(Value::Array(group)) => group.iter().filter_map(Value::as_object).cloned().collect(),
+            _ => {
+                settings.retain(|key, _| !self.is_key_of_flip(key));
+                if !settings.contains_key("agent") {
+                    settings.entry("unit").or_insert_with(|| name.into());
+                }
+                vec![settings]
+            }
+        };
+        resources.extend(trailing_address);
+
+        for resource in &mut resources {
+            resource.retain(|key, _| !PASSIVE_KEYS.contains(&key.as_str()));
+            if self.hooks.gets_addresses && resource.contains_key("ip") {
+                *resource = Map::from_iter([("ip".to_owned(), Value::Null)]);
+            } else if resource.contains_key("ip") {
+                resource.extend(interface.clone().map(|name| ("interface".to_owned(), name)));
+            }
+        }
+        resources
+    }
+
+    /// Returns whether flip reads this key of an item or of `config`, and the system's script does
+    /// not.
+    pub(super) fn is_key_of_flip(&self, key: &str) -> bool {
+        let is_in = |sections: &[&str]| reference::keys_at(sections).contains(&key);
+        (self.hooks.declares_settings && is_in(&["items"]))
+            || (self.hooks.gets_addresses && (is_in(ADDRESS_SECTIONS) || is_in(&["settings"])))
+    }
+
+    /// Returns the units of systemd among an item's resources.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn units_of(&self, item: &Item) -> Vec<String> {
+        if !self.hooks.runs_groups {
+            return Vec::new();
+        }
+        let resources = self.resources(&item.name, item.own.as_ref());
+        resources.iter().filter_map(|resource| Some(resource.get("unit")?.as_str()?.to_owned())).collect()
+    }
+}
+
+impl Model {
+    /// Returns a hash that changes with the settings of an item.
+    pub(crate) fn definition_hash(&self, at: ItemRef) -> u64 {
+        static CONTEXT: HashContext = HashContext::new("flip item definition v1");
+
+        let settings = (&self.systems[at.system].config, &self.item_at(at).own);
+        // Serializing JSON values cannot fail.
+        finalize_u64(CONTEXT.hasher().update(&serde_json::to_vec(&settings).unwrap_or_default()))
+    }
+}

@@ -1,0 +1,86 @@
+//! Restarts an item that is here: on an operator's request, or because its group of resources has a
+//! new definition. The request waits for the item's next step.
+
+#[cfg(test)]
+mod tests;
+
+use crate::base::event::{ItemState, Reason};
+use crate::base::id::{ItemId, ItemRef};
+use crate::io::HookAction;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+
+/// A restart that has not begun. A whole one includes one in place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Restart {
+    /// Only `alive` runs, and the item keeps its lease. The script knows what to stop first.
+    InPlace,
+    /// `down` runs, and the item then comes back as after any release.
+    Whole,
+}
+
+impl Items {
+    pub(crate) fn request_restart(
+        &mut self,
+        base: &LowerLayers,
+        at: ItemRef,
+        restart: Restart,
+    ) -> Result<String, String> {
+        let (name, me) = (&base.cx.config.item_at(at).name, &base.cx.config.my().id);
+        if self.table.local_state(at) != ItemState::Active {
+            return Err(format!("{name} is not active on {me}"));
+        }
+        // Without a quorum, the item could go down, but not come back.
+        if !base.members.has_quorum {
+            return Err(format!("{me} has no quorum, so it could not start {name} again"));
+        }
+
+        self.schedule_restart(at, restart);
+        Ok(format!("restarting {name} on {me}"))
+    }
+
+    /// Returns whether a group of resources may take a new definition without being released.
+    pub(crate) fn may_redefine_in_place(
+        &self,
+        base: &LowerLayers,
+        at: ItemRef,
+        keeps_addresses: bool,
+    ) -> bool {
+        let is_up = match self.table.local_state(at) {
+            ItemState::Active => true,
+            // A running hook may be about to add the old addresses.
+            ItemState::Acquiring => keeps_addresses,
+            _ => false,
+        };
+        is_up && !self.table.outdated.contains(&base.cx.item_id(at))
+    }
+
+    /// Follows a change of the config, in which these items were redefined in place.
+    pub(crate) fn on_redefined(&mut self, base: &mut LowerLayers, redefined: &[ItemId]) {
+        for at in redefined.iter().filter_map(|id| base.cx.find_item(*id)) {
+            self.schedule_restart(at, Restart::InPlace);
+        }
+        self.lift_bans_of_changed_items(base);
+    }
+
+    fn schedule_restart(&mut self, at: ItemRef, restart: Restart) {
+        let pending = &mut self.table.item_mut(at).hooks.restart;
+        *pending = Some(restart).max(*pending);
+        self.table.schedule(at);
+    }
+
+    /// Begins the pending restart of an active item.
+    pub(super) fn begin_restart(&mut self, base: &mut LowerLayers, at: ItemRef, restart: Restart) {
+        if !base.leases.lease_allows_acquiring(&base.cx, &base.members, at, base.cx.now) {
+            return base.retry_step_later(at);
+        }
+
+        // A changed address is missing, which is no drift.
+        self.table.item_mut(at).holding.missing = false;
+        let action = match restart {
+            Restart::InPlace => HookAction::Alive,
+            Restart::Whole => HookAction::Down,
+        };
+        self.start_transition(base, at, action, Reason::Redefined);
+    }
+}

@@ -1,0 +1,99 @@
+//! Stores the modes of items in the catalog: `flip item stop`, `start`, `pause` and `resume`.
+
+#[cfg(test)]
+mod tests;
+
+use crate::base::id::ItemRef;
+use crate::catalog::{Catalog, CatalogTransaction, LamportStamp};
+use crate::config::{ItemMode, Model, ModelItem};
+use crate::interface::{CommandFailure, ItemAction};
+use crate::node::items::base::LowerLayers;
+use crate::node::replica::edits::refuse_if_leaving;
+use crate::node::replica::requester::Requester;
+use crate::node::replica::{AnswerAfter, EditRequest, ReplicaManager, RequestedChange};
+use crate::report::hint::{join_names, shell_operand};
+use crate::wire::items::ITEM_MODE_VERSION;
+
+impl ReplicaManager {
+    /// Sets the mode of an item. The answer comes when a majority of the voters has it.
+    pub(crate) fn set_item_mode(
+        &mut self,
+        base: &mut LowerLayers,
+        request: u64,
+        at: ItemRef,
+        action: ItemAction,
+    ) {
+        let requester = Requester::Command(request);
+        let mode = self.check_mode_change(base).and_then(|()| next_mode(base.cx.config.item_at(at), action));
+        let mode = match mode {
+            Ok(mode) => mode,
+            Err(why) => return self.answer_edit(base, requester, Err(why)),
+        };
+
+        let config = &base.cx.config;
+        let system = config.systems[at.system].name.clone();
+        let change = RequestedChange::Mode { system, item: config.item_at(at).name.clone(), mode };
+        let internal = EditRequest::internal(change, base.cx.now);
+        let request = EditRequest { requester, answer_after: AnswerAfter::Majority, ..internal };
+        self.replica.queued.requests.push_back(request);
+        self.write_next(base);
+    }
+
+    fn check_mode_change(&mut self, base: &LowerLayers) -> Result<(), CommandFailure> {
+        refuse_if_leaving(base)?;
+        let force = false;
+        self.check_editable(force)?;
+
+        // An older release would start an item that is stopped.
+        let LowerLayers { cx, members, .. } = base;
+        let older = cx.others().filter(|server| members.answers_below_version(*server, ITEM_MODE_VERSION));
+        match cx.ids(&Vec::from_iter(older))[..] {
+            [] => Ok(()),
+            ref ids => {
+                let ids = join_names(ids);
+                Err(format!(
+                    "nothing was changed: this requires a newer release on {ids}; upgrade flip there first"
+                )
+                .into())
+            }
+        }
+    }
+}
+
+/// Returns the mode of an item after a command. Only `start` ends a stop, and it ends no pause.
+fn next_mode(item: &ModelItem, action: ItemAction) -> Result<ItemMode, CommandFailure> {
+    match (action, item.mode) {
+        (ItemAction::Stop, _) => Ok(ItemMode::Stopped),
+        (ItemAction::Start, ItemMode::Paused) | (ItemAction::Pause, ItemMode::Running | ItemMode::Paused) => {
+            Ok(ItemMode::Paused)
+        }
+        (ItemAction::Pause | ItemAction::Resume, ItemMode::Stopped) => {
+            Err(format!("{} is stopped; run `flip item start {}`", item.name, shell_operand(&item.name))
+                .into())
+        }
+        _ => Ok(ItemMode::Running),
+    }
+}
+
+/// Removes what the modes of `before` have left in the catalog, if they have ended in `after`.
+pub(super) fn clean_up(
+    changes: &mut CatalogTransaction,
+    catalog: &mut Catalog,
+    (before, after): (&Model, &Model),
+    stamp: LamportStamp,
+) {
+    for (at, mode) in before.item_modes() {
+        let (system, item) = (&before.systems[at.system].name, before.item_at(at));
+        let items = after.systems.iter().find(|it| it.name == *system).map(|it| &it.items);
+
+        match items.and_then(|items| Some(&items[items.position_of(item.id)?])) {
+            // A config file has removed the item. A later item of that name must not inherit its mode.
+            None => changes.set_mode(catalog, (system, &item.name), ItemMode::Running, stamp),
+            // A paused item stays where it is, as in a freeze.
+            Some(item) if mode == ItemMode::Paused && item.mode != mode => {
+                changes.forget_stays(catalog, after, stamp)
+            }
+            Some(_) => {}
+        }
+    }
+}

@@ -158,6 +158,19 @@ impl<L> System<L> {
             || (self.hooks.gets_addresses && (is_in(ADDRESS_SECTIONS) || is_in(&["settings"])))
     }
 
+    /// Returns whether an item runs programs in the host's context.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn needs_host(&self, item: &Item) -> bool {
+        if self.hooks.context == HookContext::Host || !self.hooks.gets_addresses {
+            return self.hooks.context == HookContext::Host;
+        }
+        let resources = self.resources(&item.name, item.own.as_ref());
+        resources
+            .iter()
+            .any(|it| !it.contains_key("script") && (it.contains_key("agent") || it.contains_key("start")))
+    }
+
     /// Returns the units of systemd among an item's resources.
     #[doc(hidden)]
     #[must_use]

@@ -446,6 +446,7 @@ impl EventLoop {
     fn handle_report(&mut self, driver: &mut Driver, item: ItemRef, report: SystemReport) {
         let input = match report {
             SystemReport::Usable(problem) => {
+                let problem = self.host_access.merge_link_problem(&self.config, item, problem);
                 NodeInput::Usable { item, trouble: self.commands.merge_link_problem(item, problem) }
             }
             SystemReport::Quiet(on) => NodeInput::Quiet { item, on },

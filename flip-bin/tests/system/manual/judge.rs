@@ -75,7 +75,9 @@ fn cut_power(site: &mut Site, status: &Status, victim: &str) -> Result<()> {
     site.power_on(victim)?;
     await_healthy(site)?;
     let log = client.stop()?;
-    ADDRESSES.into_iter().filter(|ip| !lost.contains(ip)).try_for_each(|ip| log.check_lossless(ip))
+    let is_spared =
+        |ip: &IpAddr| !lost.contains(ip) && items(status).flat_map(addresses).any(|own| own == *ip);
+    ADDRESSES.into_iter().filter(is_spared).try_for_each(|ip| log.check_lossless(ip))
 }
 
 /// The others have to take the items of a host that is cut off, and that host must take none.

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flip_core::Time;
-use flip_core::config::ReleaseMechanism;
-use flip_core::id::ItemRef;
+use flip_core::config::{Config, HookContext, Item, ReleaseMechanism, System};
+use flip_core::id::{ItemId, ItemRef};
 use flip_core::internal::NodeInput;
 use flip_runtime::driver::Driver;
 
@@ -22,35 +22,63 @@ pub(super) struct HostAccess {
     checked_at: Option<Time>,
     /// The problems that the node knows of, by the name of the system.
     problems: BTreeMap<String, String>,
+    /// The problems of the links of services, which the node gets by the same report.
+    link_problems: BTreeMap<ItemId, String>,
 }
 
 impl HostAccess {
     pub(super) const fn config_changed(&mut self) {
         self.checked_at = None;
     }
+
+    /// Records the state of an item's link, and returns what keeps the item off this server.
+    pub(super) fn merge_link_problem(
+        &mut self,
+        config: &Config,
+        at: ItemRef,
+        problem: Option<String>,
+    ) -> Option<String> {
+        let Some(system) = config.systems.get(at.system).filter(|system| system.hooks.gets_addresses) else {
+            return problem;
+        };
+        let item = &system.items[at.item];
+        match problem {
+            Some(problem) => self.link_problems.insert(item.id, problem),
+            None => self.link_problems.remove(&item.id),
+        };
+        self.problem(system, item)
+    }
+
+    fn problem(&self, system: &System, item: &Item) -> Option<String> {
+        let of_host = self.problems.get(&system.name).filter(|_| system.needs_host(item));
+        of_host.or_else(|| item.ip.as_ref().and(self.link_problems.get(&item.id))).cloned()
+    }
 }
 
 impl EventLoop {
     pub(super) fn check_host_access(&mut self, driver: &mut Driver) {
         let now = clock::now();
-        let HostAccess { checked_at, problems } = &mut self.host_access;
-        if checked_at.is_some_and(|at| now.since(at) < CHECK_INTERVAL) {
+        let access = &mut self.host_access;
+        if access.checked_at.is_some_and(|at| now.since(at) < CHECK_INTERVAL) {
             return;
         }
-        let is_new_config = checked_at.replace(now).is_none();
-        let mut known = std::mem::take(problems);
+        let is_new_config = access.checked_at.replace(now).is_none();
+        let mut known = std::mem::take(&mut access.problems);
 
         let mut reports = Vec::new();
         for system in self.config.my().systems.iter().copied() {
             let spec = &self.config.systems[system];
             let needs_hooks = spec.release == ReleaseMechanism::Hook && !spec.trial;
-            let problem = if needs_hooks { Launcher::of(spec).problem() } else { None };
+            let needs_host = needs_hooks && spec.items.iter().any(|item| spec.needs_host(item));
+            let problem =
+                if needs_host { Launcher::new(&spec.name, HookContext::Host).problem() } else { None };
 
-            if problem != known.remove(&spec.name) || (is_new_config && problem.is_some()) {
-                let items = (0..spec.items.len()).map(|item| ItemRef { system, item });
-                reports.extend(items.map(|item| NodeInput::Usable { item, trouble: problem.clone() }));
+            let has_changed = problem != known.remove(&spec.name) || (is_new_config && problem.is_some());
+            access.problems.extend(problem.map(|problem| (spec.name.clone(), problem)));
+            for (item, entry) in spec.items.iter().enumerate().take_while(|_| has_changed) {
+                let trouble = access.problem(spec, entry);
+                reports.push(NodeInput::Usable { item: ItemRef { system, item }, trouble });
             }
-            problems.extend(problem.map(|problem| (spec.name.clone(), problem)));
         }
 
         if !reports.is_empty() {

@@ -80,7 +80,8 @@ local function is_equal(a: any, b: any, ignored: { string }?): boolean
 end
 
 local function with_name(name: string, why: any): string
-  local text = tostring(why)
+  -- A line of this library would tell the operator nothing.
+  local text = string.gsub(tostring(why), "^@flip/[%w_]+:%d+: ", "")
   return if string.sub(text, 1, #name + 1) == `{name} ` then text else `{name}: {text}`
 end
 

@@ -69,8 +69,7 @@ impl Items {
 
         let me = base.cx.config.me;
         let now = base.cx.now;
-        let here: Vec<_> =
-            self.sticky_items(base).filter(|at| self.is_active_and_assigned_here(base, *at)).collect();
+        let here: Vec<_> = self.sticky_items(base).filter(|at| self.has_arrived(base, *at)).collect();
         let live = base.members.live_servers(&base.cx);
         // Only the entries that still apply are put back, so the failback delay begins anew after
         // each time that the home was not eligible.
@@ -116,9 +115,15 @@ impl Items {
     }
 
     /// Returns whether an item is here and belongs here.
-    pub(crate) fn is_active_and_assigned_here(&self, base: &LowerLayers, at: ItemRef) -> bool {
-        self.table.local_state(at) == ItemState::Active
+    fn has_arrived(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        Self::counts_as_arrival(base, at, self.table.local_state(at))
             && *self.assignment.assigned_holders(base, at) == [base.cx.config.me]
+    }
+
+    /// A service counts from the beginning of its start, which may outlast the reboot of its home.
+    pub(crate) fn counts_as_arrival(base: &LowerLayers, at: ItemRef, state: ItemState) -> bool {
+        let is_service = base.cx.config.systems[at.system].hooks.runs_services;
+        state == ItemState::Active || (state == ItemState::Acquiring && is_service)
     }
 }
 

@@ -55,10 +55,12 @@ impl Items {
 
         self.record_own_move(base, at, from, reason);
         base.cx.event(Event::Item { item: at, from, to, reason });
-        if to == ItemState::Active {
-            self.note_holder(base, at, base.cx.config.me);
+        if Self::counts_as_arrival(base, at, to) {
             // An item that must not fail back at once is recorded as staying here (`failback.rs`).
             self.schedule_stay_check_for(base, at);
+        }
+        if to == ItemState::Active {
+            self.note_holder(base, at, base.cx.config.me);
             if base.gossip.other_holder(&base.cx, &base.members, at).is_some() {
                 self.note_duplicate_holder(base, base.cx.item_id(at));
             }

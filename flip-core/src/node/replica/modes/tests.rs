@@ -1,5 +1,8 @@
-use crate::interface::ItemAction::{Pause, Resume, Start, Stop};
-use crate::testing::cluster::{CheckAnswer, SECOND, TestCluster, daemon_files};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use crate::interface::ItemAction::{Pause, Restart, Resume, Start, Stop};
+use crate::testing::cluster::{CheckAnswer, MS, SECOND, TestCluster, daemon_files};
 
 /// Starts three daemons with the leased item x, which has a check.
 fn started() -> TestCluster {
@@ -67,4 +70,31 @@ fn a_new_item_does_not_inherit_the_mode_of_a_removed_one() {
     cluster.answer(0, r#"[{"remove_item": {"system": "job", "item": "x"}}]"#).unwrap();
     cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "x", "new": true}}]"#).unwrap();
     cluster.run_until(|cluster| cluster.holders_of("x").len() == 1);
+}
+
+/// The referee fails the test if two servers ever hold the item.
+#[test]
+fn the_last_mode_applies_after_commands_among_power_cuts() {
+    for seed in 0..8 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut cluster = started();
+        for _ in 0..30 {
+            let at = rng.random_range(0..3);
+            match [Stop, Start, Pause, Resume, Restart].get(rng.random_range(0..7)) {
+                // A refusal is fine, as on a server that does not hold the item.
+                Some(action) if cluster.is_running(at) => _ = cluster.item_command(at, "x", *action),
+                None if cluster.running().count() == 3 => cluster.power_off(at),
+                _ => cluster.start(at),
+            }
+            cluster.run(MS(rng.random_range(0..2000)));
+        }
+
+        (0..3).for_each(|at| cluster.start(at));
+        cluster.run(20 * SECOND);
+        for (action, holders) in [(Stop, 0), (Start, 1)] {
+            cluster.item_command(0, "x", action).unwrap();
+            cluster.run(10 * SECOND);
+            assert_eq!(cluster.holders_of("x").len(), holders, "seed {seed}");
+        }
+    }
 }

@@ -12,6 +12,12 @@ use super::{ClientArgs, ItemArgs};
 pub enum ItemCommand {
     #[command(flatten)]
     Edit(ItemEdit),
+    #[command(flatten)]
+    Operate(ItemOperation),
+}
+
+#[derive(Debug, Subcommand)]
+pub enum ItemOperation {
     /// Stops an item until `flip item start`, and waits until no server has it.
     Stop(ItemArgs),
     /// Starts an item that was stopped, and waits until it is active.

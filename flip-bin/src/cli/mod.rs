@@ -21,8 +21,8 @@ use crate::shared::api::NewSite;
 use crate::shared::keys::KeyId;
 
 pub use edits::{
-    EditArgs, ForceArgs, FreezeArgs, ItemCommand, ItemEdit, MoveArgs, ReloadArgs, ServerCommand, SetArgs,
-    SystemCommand,
+    EditArgs, ForceArgs, FreezeArgs, ItemCommand, ItemEdit, ItemOperation, MoveArgs, ReloadArgs,
+    ServerCommand, SetArgs, SystemCommand,
 };
 pub use init::{CheckArg, InitArgs, ScriptArg, WitnessArg};
 pub use values::{HostPortArg, ImportSource, KeyValueArg};

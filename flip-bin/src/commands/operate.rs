@@ -6,7 +6,7 @@ use std::time::Duration;
 use hyper::Method;
 use serde_json::Value;
 
-use crate::cli::{AnnounceArgs, ClientArgs, ItemArgs, ItemCommand, ReloadArgs};
+use crate::cli::{AnnounceArgs, ClientArgs, ItemArgs, ItemOperation, ReloadArgs};
 use crate::client::ApiClient;
 use crate::commands::output::print_line;
 use crate::shared::api::CommandResponse;
@@ -16,14 +16,13 @@ use crate::shared::percent_encode;
 /// How long the dry run of a reload may take: longer than the daemon waits for it.
 const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(90);
 
-pub fn item(command: ItemCommand) -> Outcome {
+pub fn item(command: ItemOperation) -> Outcome {
     let (action, args, resource) = match command {
-        ItemCommand::Edit(edit) => return super::edit::item(edit),
-        ItemCommand::Stop(args) => ("stop", args, None),
-        ItemCommand::Start(args) => ("start", args, None),
-        ItemCommand::Restart { target, resource } => ("restart", target, resource),
-        ItemCommand::Pause(args) => ("pause", args, None),
-        ItemCommand::Resume(args) => ("resume", args, None),
+        ItemOperation::Stop(args) => ("stop", args, None),
+        ItemOperation::Start(args) => ("start", args, None),
+        ItemOperation::Restart { target, resource } => ("restart", target, resource),
+        ItemOperation::Pause(args) => ("pause", args, None),
+        ItemOperation::Resume(args) => ("resume", args, None),
     };
 
     let query = resource.map(|name| format!("?resource={}", percent_encode(&name))).unwrap_or_default();

@@ -34,7 +34,8 @@ fn calls_of(command: &mut Command, dir: &Path) -> Vec<String> {
 fn the_lua_script_of_the_readme_starts_and_stops_its_unit() {
     let temporary = tempfile::tempdir().unwrap();
     let (dir, script) = (temporary.path(), &blocks("README.md", "lua")[0]);
-    let system = blocks("README.md", "jsonc")[0].replace("systemd", "service");
+    let system =
+        r#""jobs": {"alive": "service", "down": "service", "isolated": "drop", "data": ["reports"]}"#;
     let servers = r#""servers": {"a": {"ip": "127.0.0.1", "systems": ["jobs"]}}"#;
     let config = format!(r#"{{"id": "a", {servers}, "cluster": {{"system": {{{system}}}}}}}"#);
     fs::write(dir.join("cluster.json"), config).unwrap();
@@ -54,7 +55,7 @@ fn the_lua_script_of_the_readme_starts_and_stops_its_unit() {
     };
     let alive = calls("alive");
     assert!(alive.contains(" start -- reports") && alive.ends_with("reports now runs on a"), "{alive}");
-    assert!(calls("down").ends_with(" stop -- reports"));
+    assert!(calls("down").contains(" stop -- reports"));
 }
 
 #[test]

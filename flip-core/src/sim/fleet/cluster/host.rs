@@ -123,7 +123,12 @@ impl TestCluster {
             keys: stored.keys,
             flags: stored.flags,
             longest_lease: stored.longest_lease,
-            host: HostSetup { is_fenced: false, inspects_host: false, ..HostSetup::in_process() },
+            host: HostSetup {
+                is_fenced: false,
+                inspects_host: false,
+                bans: stored.bans,
+                ..HostSetup::in_process()
+            },
             is_federation: false,
         };
         self.fleet.install_node(at, setup);

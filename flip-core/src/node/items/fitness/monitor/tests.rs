@@ -77,19 +77,32 @@ fn an_item_that_keeps_vanishing_moves() {
 }
 
 #[test]
-fn a_service_that_crashes_after_its_start_moves_soon_and_returns_ever_less_often() {
+fn a_service_that_crashes_after_its_start_moves_soon_and_stays_away() {
     let mut cluster = started_with(Some(MS(30_000)), 0, true);
+    let started_at = cluster.now;
+    vanish_until_it_moves(&mut cluster);
+    assert!(cluster.now.since(started_at) < MS(20_000));
+
+    cluster.run(MS(100_000));
+    assert_eq!(cluster.state(0), ItemState::Failing);
+}
+
+fn vanish_until_it_moves(cluster: &mut TestCluster) {
+    while cluster.state(0) != ItemState::Failing {
+        if cluster.state(0) == ItemState::Active {
+            provider(cluster).routed_to = None;
+        }
+        cluster.run(MS(500));
+    }
+}
+
+#[test]
+fn another_item_that_keeps_vanishing_returns_ever_less_often() {
+    let mut cluster = started(Some(MS(2000)), 0);
     let mut stays_elsewhere = Vec::new();
     for _ in 0..3 {
         cluster.run_until(|cluster| cluster.state(0) == ItemState::Active);
-        let started_at = cluster.now;
-        while cluster.state(0) != ItemState::Failing {
-            if cluster.state(0) == ItemState::Active {
-                provider(&mut cluster).routed_to = None;
-            }
-            cluster.run(MS(500));
-        }
-        assert!(cluster.now.since(started_at) < MS(20_000));
+        vanish_until_it_moves(&mut cluster);
 
         let given_up_at = cluster.now;
         cluster.run_until(|cluster| cluster.state(0) != ItemState::Failing);

@@ -4,6 +4,7 @@
  *
  *   -DSET1=123 -DSET2=234 [-DSET3=…]   the chain: each digit is a server, from 1 to 5
  *   -DLEASE=n                          the length of a lease, in ticks of a common clock
+ *   -DSTOP=n                           the item's time to stop (R15), in ticks; stops.pml has its edits
  *   -DFAULTY=12                        the servers that may restart or lose their disks; by default all
  *   -DABSENT=3                         the founders whose disks set 1 does not name
  *   -DREFOUND                          set 2 is a new founding, not a successor
@@ -18,6 +19,9 @@
 
 #ifndef LEASE
 #define LEASE 1
+#endif
+#ifndef STOP
+#define STOP 0
 #endif
 #ifndef FAULTY
 #define FAULTY 12345
@@ -42,12 +46,12 @@
 mtype = {
     FORMER_MAJORITY, NEW_MAJORITY, OLD_CLAIMS, SAME_FOUNDING, CLAIM_NAMES_DISK, NEW_DISK_ONLY, FORGET_GRANTS,
     FORGET_LEGACY_GRANTS, KEEP_DEADLINE, QUARANTINE, QUARANTINE_IF_NAMED, REPORT_FROM_DISK, REPORT_PROMISES,
-    REPORT_QUARANTINE, REPORT_QUORUM, ALL_NAMES, ONE_CHANGE, SAME_NAMES,
+    REPORT_QUARANTINE, REPORT_QUORUM, ALL_NAMES, ONE_CHANGE, SAME_NAMES, REPORT_STOPS,
     HIGHEST_TOKEN, TOKEN_NAMES_SET, FORMER_VOTES, VOTE_EXPIRY, WITHDRAWAL, CEILING, LAPSE
 };
 
 /* The properties. */
-bool one_holder, no_lease_is_lost, no_new_disk_decides;
+bool one_holder, one_service, no_lease_is_lost, no_new_disk_decides;
 
 #define NONE 0
 #define CLAIMANTS 2
@@ -88,6 +92,7 @@ typedef Server {
     byte promise;           /* time */
     byte promises_end;      /* time: of its promises under earlier sets, until it has reported them */
     byte quarantine;        /* time */
+    byte forgotten;         /* time: the quarantine with the time to stop */
     bool skips_quarantine;
     bool has_unused_disk
 };
@@ -130,6 +135,7 @@ inline send_report(s) {
     report[s].disk = server[s].disk;
     report[s].promises_end = MAX((ON(REPORT_PROMISES) -> server[s].promises_end : 0),
                                  (ON(REPORT_QUARANTINE) -> server[s].quarantine : 0));
+    report[s].promises_end = MAX(report[s].promises_end, (ON(REPORT_STOPS) -> server[s].forgotten : 0));
     server[s].promises_end = 0;
     printf("server %d reports set %d, and promises for %d ticks\n", s + 1, newest, report[s].promises_end)
 }
@@ -139,6 +145,7 @@ inline restart(s) {
     server[s].set = server[s].stored_set;
     server[s].promises_end = 0;
     server[s].quarantine = (ON(QUARANTINE) -> LEASE : 0);
+    server[s].forgotten = (STOP > 0 -> LEASE + STOP : 0);
     server[s].skips_quarantine = false;
     server[s].has_unused_disk = false;
     printf("server %d restarts\n", s + 1)
@@ -185,6 +192,7 @@ typedef Claimant {
     byte former;              /* the former set, until it learns that `set` is settled; then NONE */
     byte grant[MAX_SERVERS];  /* time, by voter */
     byte kept_deadline;       /* time */
+    byte runs;                /* time: for which its service may run, if it has a time to stop */
     byte deadline             /* time: it may hold the item while this is above 0 */
 };
 Claimant claimant[CLAIMANTS];
@@ -218,7 +226,9 @@ inline update_deadline(c) {
         :: else
         fi
     }
-    check(one_holder, claimant[0].deadline == 0 || claimant[1].deadline == 0)
+    check(one_holder, claimant[0].deadline == 0 || claimant[1].deadline == 0);
+    claimant[c].runs = MAX(claimant[c].runs, (STOP > 0 && claimant[c].deadline > 0 -> claimant[c].deadline + STOP : 0));
+    check(one_service, claimant[0].runs == 0 || claimant[1].runs == 0)
 }
 
 /* A claim names a set and a disk. The set may be newer than the voter's, but not older. */
@@ -227,14 +237,15 @@ inline update_deadline(c) {
     && (FOUNDING(server[s].set) == FOUNDING(claimant[c].set) || !ON(SAME_FOUNDING)) \
     && (server[s].set <= claimant[c].set || !ON(OLD_CLAIMS)))
 #define IS_FREE(s, c) ((server[s].promise == 0 || server[s].promised_to == c) \
-    && (server[s].quarantine == 0 || server[s].skips_quarantine))
+    && (server[s].quarantine == 0 || server[s].skips_quarantine) \
+    && (server[s].forgotten == 0 || server[s].skips_quarantine || server[s].promise > 0 || claimant[c].deadline > 0))
 /* A renewal in the same tick would change nothing. */
-#define IS_DUE(s, c) (claimant[c].grant[s] < LEASE || server[s].promise < LEASE)
+#define IS_DUE(s, c) (claimant[c].grant[s] < LEASE || server[s].promise < LEASE + STOP)
 #define MAY_CLAIM(c, s) (IS_DUE(s, c) && IS_FREE(s, c) && MAY_GRANT(s, c))
 
 inline claim(c, s) {
     server[s].promised_to = c;
-    server[s].promise = LEASE;
+    server[s].promise = LEASE + STOP;
     claimant[c].grant[s] = LEASE;
     printf("server %d grants to claimant %c under set %d\n", s + 1, 'A' + c, claimant[c].set);
     update_deadline(c)
@@ -260,6 +271,7 @@ inline release(c) {
     }
     claimant[c].kept_deadline = 0;
     claimant[c].deadline = 0;
+    claimant[c].runs = 0;
     end_token(c);
     printf("claimant %c releases\n", 'A' + c)
 }
@@ -366,7 +378,8 @@ inline tick() {
         COUNT_DOWN(server[i].promise);
         COUNT_DOWN(server[i].promises_end);
         COUNT_DOWN(server[i].quarantine);
-        server[i].skips_quarantine = server[i].skips_quarantine && server[i].quarantine > 0;
+        COUNT_DOWN(server[i].forgotten);
+        server[i].skips_quarantine = server[i].skips_quarantine && server[i].quarantine + server[i].forgotten > 0;
         COUNT_DOWN(report[i].promises_end);
         if
         :: server[i].promise == 0 -> end_promise(i)
@@ -379,6 +392,7 @@ inline tick() {
         }
         COUNT_DOWN(claimant[j].kept_deadline);
         COUNT_DOWN(claimant[j].deadline);
+        COUNT_DOWN(claimant[j].runs);
         age_token(j)
     }
     printf("a tick passes\n")

@@ -309,6 +309,9 @@ pub enum StateWrite {
     Keys(StoredKeys),
     /// The drained servers and the unclean items. They are stored soon.
     Flags(StoredFlags),
+    /// Like [`Self::LongestLease`], for the leases of items with a `stop_timeout`, and including
+    /// that time. Zero if there are none.
+    LongestStop(Duration),
     /// The services that have failed on this server. They are stored soon.
     Bans(Vec<u8>),
     /// Replaces the catalog's file if `whole`, or else appends to it. Only one such write is in

@@ -427,6 +427,7 @@ impl Driver {
             | StateWrite::LongestLease(_)
             | StateWrite::Keys(_)
             | StateWrite::Flags(_)
+            | StateWrite::LongestStop(_)
             | StateWrite::Bans(_)
             | StateWrite::LoadedFile(_) => Box::new(drop),
         };

@@ -100,9 +100,32 @@ impl ServiceLab {
     /// # Errors
     /// When either fails.
     pub fn boot_with_flip(&self, host: usize, program: &Path, lease: &str) -> anyhow::Result<Machine> {
-        let item = json!({ "name": "shop", "group": self.agents(), "ip": vip(0) });
-        let system =
-            json!({ "alive": "ocf", "down": "ocf", "isolated": "drop", "failback": "never", "data": [item] });
+        let system = json!({ "alive": "ocf", "down": "ocf", "isolated": "drop", "failback": "never" });
+        self.boot_with_system(host, program, lease, system)
+    }
+
+    /// Like [`Self::boot_with_flip`], with the handler of `services` and the default lease.
+    ///
+    /// # Errors
+    /// When the machine does not boot.
+    pub fn boot_with_services(
+        &self,
+        host: usize,
+        program: &Path,
+        stop_timeout: &str,
+    ) -> anyhow::Result<Machine> {
+        let system = json!({ "alive": "services_up", "down": "services_up", "stop_timeout": stop_timeout });
+        self.boot_with_system(host, program, "4s", system)
+    }
+
+    fn boot_with_system(
+        &self,
+        host: usize,
+        program: &Path,
+        lease: &str,
+        mut system: Value,
+    ) -> anyhow::Result<Machine> {
+        system["data"] = json!([{ "name": "shop", "group": self.agents(), "ip": vip(0) }]);
 
         let machine = self.boot(host)?;
         install_flip(&machine, program, &config(3, lease, &system))?;

@@ -20,16 +20,16 @@ const TIMEOUT: Duration = Duration::from_secs(180);
 /// The time for which a cluster runs before its failure.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-/// Prints a table, with a row of flip for each lease.
+/// Prints a table, with a row of flip for each `stop_timeout`.
 ///
 /// # Errors
 /// When a cluster cannot be set up.
-pub fn run(runs: usize, leases: &[String], program: &Path) -> anyhow::Result<()> {
+pub fn run(runs: usize, stop_timeouts: &[String], program: &Path) -> anyhow::Result<()> {
     println!("| | outage, s |\n| --- | ---: |");
     println!("| Pacemaker, without fencing | {} |", measure(runs, boot_with_pacemaker)?);
-    for lease in leases {
-        let outages = measure(runs, |lab, host| lab.boot_with_flip(host, program, lease))?;
-        println!("| flip, lease of {lease} | {outages} |");
+    for stop in stop_timeouts {
+        let outages = measure(runs, |lab, host| lab.boot_with_services(host, program, stop))?;
+        println!("| flip, `stop_timeout` of {stop} | {outages} |");
     }
     Ok(())
 }

@@ -18,8 +18,11 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
+use flip_core::config::{Config, Item};
 use flip_core::config::{ConfigProblem, EDITION, IsolationPolicy, Severity, edition_changes};
+use flip_core::internal::lease::down_budget;
 use flip_core::placement::overloaded_server;
+use flip_core::time::format_duration;
 use flip_systems::flip::files::{ConfigBundle, UnlistedHost};
 
 use crate::cli::CheckArgs;
@@ -151,11 +154,30 @@ fn print_summary(
     }
 
     print_advice(bundle)?;
+    print_stop_times(config)?;
 
     if bundle.elsewhere {
         let hint = "this host is not one of the configured servers, so the file was checked alone, and its \
             interfaces and programs were not checked; use --id to select a server";
         writeln!(out, "{hint}")?;
+    }
+    Ok(())
+}
+
+/// Names the services that have only a part of the lease to stop. That is no warning, because
+/// `--strict` has accepted such configs.
+fn print_stop_times(config: &Config) -> io::Result<()> {
+    let lacks_time =
+        |item: &Item| item.policy.isolated == IsolationPolicy::Drop && item.stop_timeout.is_none();
+    for system in config.systems.iter().filter(|it| it.hooks.runs_services && it.items.iter().any(lacks_time))
+    {
+        writeln!(
+            io::stdout(),
+            "hint: when a server loses its lease, a service of system {} has {} to stop, and may then run twice; \
+             give it more with `stop_timeout`",
+            system.name,
+            format_duration(down_budget(config.lease))
+        )?;
     }
     Ok(())
 }

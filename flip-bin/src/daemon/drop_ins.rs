@@ -1,11 +1,11 @@
 //! Tells systemd which units belong to services, by a drop-in in `/run` for each:
 //!
 //! - `Before=flip.service` makes a shutdown leave the units to flip, which stops them in order.
-//! - `ConditionPathExists=` lets a unit start only while a marker exists. The script that starts and
-//!   stops the unit (`systemd_unit.lua`) creates and removes that marker.
+//! - `ConditionPathExists=` lets a unit start only while a marker exists. The script that starts
+//!   and stops the unit (`systemd_unit.lua`) creates and removes that marker.
 //!
-//! A shell script writes the drop-ins, because a daemon with a `user` can do that only in the host's
-//! context. They outlast the daemon, since a host without flip is no holder.
+//! A shell script writes the drop-ins, because a daemon with a `user` can do that only in the
+//! host's context. They outlast the daemon, since a host without flip is no holder.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};

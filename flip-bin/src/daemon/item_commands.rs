@@ -88,7 +88,8 @@ impl ItemCommands {
             .await?;
             results.push(self.wait_on(server, item, |why| restart_result(why, began.elapsed())).await?);
         }
-        Ok(results.join("; "))
+        let part = resource.map(|name| format!(", from {name} on")).unwrap_or_default();
+        Ok(results.join("; ") + &part)
     }
 
     /// Forgets the failures of an item on all servers that have any.

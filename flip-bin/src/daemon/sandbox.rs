@@ -1,5 +1,5 @@
 //! Blames the sandbox of flip's unit where it may be at fault: for a program of a hook that fails,
-//! and for a mount that succeeds but does not reach the host.
+//! and for a mount or an unmount that succeeds but does not reach the host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -24,11 +24,17 @@ pub fn detect() {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum MountChange {
+    Mounted,
+    Unmounted,
+}
+
 #[derive(Clone, Default)]
 pub struct SandboxMonitor {
-    /// The mounts that the `alive` of each item has made in the sandbox. They are remembered, because
-    /// its next attempt finds them and does nothing.
-    hidden_mounts: Arc<Mutex<BTreeMap<ItemId, MountPoints>>>,
+    /// The paths that `alive` or `down` of each item has changed only in the sandbox. They are
+    /// remembered, because the next attempt finds its work done.
+    hidden_changes: Arc<Mutex<BTreeMap<(ItemId, MountChange), MountPoints>>>,
 }
 
 impl SandboxMonitor {
@@ -46,17 +52,25 @@ impl SandboxMonitor {
         let id = system.items[call.item.item].id;
         // A script for services says by itself whether it needs the host's context.
         let may_need_host = !system.hooks.runs_services;
-        let may_mount = call.action == HookAction::Alive
-            && capability_is_in_bounding_set(CapabilitySet::SYS_ADMIN).unwrap_or(false);
+        let change = match call.action {
+            HookAction::Alive => Some(MountChange::Mounted),
+            HookAction::Down => Some(MountChange::Unmounted),
+            HookAction::Announce => None,
+        };
+        let change =
+            change.filter(|_| capability_is_in_bounding_set(CapabilitySet::SYS_ADMIN).unwrap_or(false));
 
         let monitor = self.clone();
         Box::pin(async move {
-            let before = may_mount.then(private_mounts);
+            let before = change.map(|change| (change, private_changes(change)));
             let result = hook.await;
 
-            if let Some(path) = before.and_then(|before| monitor.find_hidden_mount(id, &before)) {
+            if let Some((change, before)) = before
+                && let Some(path) = monitor.find_hidden_change(id, change, &before)
+            {
+                let verb = if change == MountChange::Mounted { "mounted" } else { "unmounted" };
                 return Err(format!(
-                    "{path} is mounted only in the sandbox of flip's unit; set \"context\": \"host\""
+                    "{path} is {verb} only in the sandbox of flip's unit; set \"context\": \"host\""
                 ));
             }
             match result {
@@ -68,23 +82,27 @@ impl SandboxMonitor {
         })
     }
 
-    fn find_hidden_mount(&self, id: ItemId, before: &MountPoints) -> Option<String> {
-        let mut by_item = lock(&self.hidden_mounts);
-        let known = by_item.remove(&id).unwrap_or_default();
-        let mut hidden = private_mounts();
+    fn find_hidden_change(&self, id: ItemId, change: MountChange, before: &MountPoints) -> Option<String> {
+        let mut by_item = lock(&self.hidden_changes);
+        let known = by_item.remove(&(id, change)).unwrap_or_default();
+        let mut hidden = private_changes(change);
         hidden.retain(|path| known.contains(path) || !before.contains(path));
 
         let first = hidden.first()?.clone();
-        by_item.insert(id, hidden);
+        by_item.insert((id, change), hidden);
         Some(first)
     }
 }
 
-/// Returns the mount points that this process has and the host lacks.
-fn private_mounts() -> MountPoints {
+/// Returns the paths that are mounted, or unmounted, for this process but not for the host.
+fn private_changes(change: MountChange) -> MountPoints {
     let of = |process: &str| -> Option<MountPoints> {
         let table = std::fs::read_to_string(format!("/proc/{process}/mounts")).ok()?;
         Some(table.lines().filter_map(|line| Some(line.split(' ').nth(1)?.to_owned())).collect())
     };
-    of("self").zip(of("1")).map(|(own, host)| &own - &host).unwrap_or_default()
+    let Some((own, host)) = of("self").zip(of("1")) else { return MountPoints::new() };
+    match change {
+        MountChange::Mounted => &own - &host,
+        MountChange::Unmounted => &host - &own,
+    }
 }

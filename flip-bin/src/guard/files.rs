@@ -35,6 +35,9 @@ pub struct ItemRecord {
     pub item: SavedItem,
     /// The last hook, unless that was an `alive` which has succeeded.
     pub unfinished: Option<HookMark>,
+    /// The `stop_timeout` on which its lease can rely.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop: Option<Duration>,
 }
 
 impl ItemRecord {
@@ -119,7 +122,7 @@ impl GuardFiles {
 
     pub fn read_lease(&self) -> Option<LeaseTerm> {
         let (until, length) = serde_json::from_slice(&fs::read(self.dir.join(LEASE_FILE)).ok()?).ok()?;
-        Some(LeaseTerm { until: Time::from_nanos(until), length: Duration::from_nanos(length) })
+        Some(LeaseTerm { until: Time::from_nanos(until), length: Duration::from_nanos(length), stop: None })
     }
 
     /// Waits until no guard of an earlier daemon runs.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use flip_core::Time;
 use flip_core::id::ItemId;
+use flip_core::internal::lease::LeaseTerm;
 use flip_core::internal::limits::{HOOK_FALL, INITIAL_HOOK_BACKOFF};
 use flip_systems::internal::{HookRun, UnitSandbox, clock};
 use flip_systems::lua::Engine;
@@ -16,8 +17,9 @@ use super::files::{GuardFiles, ItemRecord};
 struct Release {
     files: GuardFiles,
     engine: Engine,
-    /// Until this time, no other server has the items.
-    deadline: Time,
+    /// The lease that ends first, without a time to stop.
+    lease: Option<LeaseTerm>,
+    began: Time,
     /// True if a new daemon waits for this process, and will repeat what fails here.
     restart_follows: bool,
 }
@@ -46,11 +48,9 @@ pub(super) async fn release_all(files: GuardFiles, restart_follows: bool) -> any
         mark.kill_processes();
     }
 
-    let now = clock::now();
-    let timeout = files.read_lease().and_then(|term| term.guard_down_timeout(now, restart_follows));
+    let (lease, began) = (files.read_lease(), clock::now());
     let engine = daemon.engine.restore(records.iter().map(|(_, record)| &record.item))?;
-    let release =
-        Arc::new(Release { files, engine, deadline: now + timeout.unwrap_or_default(), restart_follows });
+    let release = Arc::new(Release { files, engine, lease, began, restart_follows });
 
     let tasks: JoinSet<_> =
         records.into_iter().map(|(id, record)| Arc::clone(&release).take_down(id, record)).collect();
@@ -82,11 +82,11 @@ impl Release {
     }
 
     async fn attempt(&self, id: ItemId, record: &mut ItemRecord) -> Result<(), String> {
-        let has_lease = self.time_left().is_some();
+        let has_lease = self.time_left(record).is_some();
         if !record.skips_observe(has_lease) {
             // Most of the lease is for `down`.
             let timeout =
-                self.time_left().map_or(record.item.timeout, |left| record.item.timeout.min(left / 4));
+                self.time_left(record).map_or(record.item.timeout, |left| record.item.timeout.min(left / 4));
             match record.item.present_part(&self.engine, timeout).await {
                 Ok(Some(part)) => record.item = part,
                 Ok(None) => return Ok(()),
@@ -101,11 +101,14 @@ impl Release {
         record.unfinished = Some(run.mark().clone());
         let _ = self.files.write_item(id, record);
 
-        let timeout = record.item.timeout.min(self.time_left().unwrap_or(Duration::MAX));
+        let timeout = record.item.timeout.min(self.time_left(record).unwrap_or(Duration::MAX));
         run.scope(record.item.down(&self.engine, timeout)).await
     }
 
-    fn time_left(&self) -> Option<Duration> {
-        Some(self.deadline.since(clock::now())).filter(|left| !left.is_zero())
+    /// Returns for how long no other server has the item.
+    fn time_left(&self, record: &ItemRecord) -> Option<Duration> {
+        let timeout = LeaseTerm { stop: record.stop, ..self.lease? }
+            .guard_down_timeout(self.began, self.restart_follows)?;
+        Some((self.began + timeout).since(clock::now())).filter(|left| !left.is_zero())
     }
 }

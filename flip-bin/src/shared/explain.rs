@@ -45,7 +45,9 @@ pub fn render_stopped(why: &ItemExplanation) -> String {
     let mut out = format!("{} of {}, as seen by {}\n", why.item, why.system, why.node);
     section(&mut out, "Now", &describe_holders(why));
     section(&mut out, "Placement", &[format!("stopped until flip item start {}", shell_operand(&why.item))]);
-    section(&mut out, "Pending", &describe_waits(why));
+    if !why.holders.is_empty() {
+        section(&mut out, "Pending", &describe_waits(why));
+    }
     section(&mut out, "Last moves", &describe_moves(why));
     printable_lines(&out)
 }

@@ -63,6 +63,8 @@ pub const SETTLE: RangeInclusive<u64> = 0..=60_000;
 pub const DIGEST_INTERVAL: RangeInclusive<u64> = 50..=600_000;
 /// `hook_timeout`, in milliseconds.
 pub const HOOK_TIMEOUT: RangeInclusive<u64> = 10..=3_600_000;
+/// `stop_timeout`, in milliseconds.
+pub const STOP_TIMEOUT: RangeInclusive<u64> = 1000..=600_000;
 /// `observe_interval`, in milliseconds.
 pub const OBSERVE_INTERVAL: RangeInclusive<u64> = 100..=86_400_000;
 /// `fall` of hooks.

@@ -221,7 +221,7 @@ impl<'p> ConstraintResolver<'p> {
     }
 
     fn has_user_handler(&self) -> bool {
-        handlers::is_user_defined(&handlers::alive_name(self.system))
+        !self.system.is_services && handlers::is_user_defined(&handlers::alive_name(self.system))
     }
 
     fn is_known_server_id(&self, id: &LocatedValue<String>) -> bool {

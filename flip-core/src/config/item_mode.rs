@@ -1,5 +1,5 @@
-//! The mode of an item, which `flip item stop`, `start`, `pause` and `resume` set. It comes from the
-//! catalog, never from a file.
+//! The mode of an item, which `flip item stop`, `start`, `pause` and `resume` set. It comes from
+//! the catalog, never from a file.
 
 use std::sync::Arc;
 

@@ -80,6 +80,7 @@ impl Item {
             policy: ItemPolicy::default(),
             stay: None,
             mode: super::ItemMode::Running,
+            stop_timeout: None,
             checks: Vec::new(),
             notify: None,
             of_pool: false,

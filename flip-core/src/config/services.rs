@@ -49,16 +49,28 @@ pub(super) fn apply(
             apply_defaults(system);
         }
 
-        let name = &system.name.value;
-        let data =
-            ["system", "systems"].iter().find_map(|key| root.descendant(&["cluster", key, name, "data"]));
-        for entry in elements(data) {
-            let name =
-                entry.child("name").and_then(|name| name.value.as_string_lit().map(|it| it.value.clone()));
-            let item = system.items.iter_mut().find(|item| Some(item.name.value.as_str()) == name.as_deref());
-            if let Some(item) = item.filter(|item| item.addresses.is_empty()) {
-                read_addresses(&entry, item, problems);
+        for_each_entry(root, system, |entry, item| {
+            if item.addresses.is_empty() {
+                read_addresses(entry, item, problems);
             }
+        });
+    }
+}
+
+/// Calls `read` for each item of a system that the config writes as an object.
+pub(super) fn for_each_entry(
+    root: &JsonNode,
+    system: &mut ParsedSystem,
+    mut read: impl FnMut(&JsonNode, &mut ParsedItem),
+) {
+    let name = &system.name.value;
+    let data = ["system", "systems"].iter().find_map(|key| root.descendant(&["cluster", key, name, "data"]));
+    for entry in elements(data) {
+        let name = entry.child("name").and_then(|name| name.value.as_string_lit().map(|it| it.value.clone()));
+        if let Some(item) =
+            system.items.iter_mut().find(|item| Some(item.name.value.as_str()) == name.as_deref())
+        {
+            read(&entry, item);
         }
     }
 }
@@ -155,6 +167,7 @@ impl<L> System<L> {
     pub(super) fn is_key_of_flip(&self, key: &str) -> bool {
         let is_in = |sections: &[&str]| reference::keys_at(sections).contains(&key);
         (self.hooks.declares_settings && is_in(&["items"]))
+            || (self.hooks.runs_groups && key == super::stop_timeout::KEY)
             || (self.hooks.gets_addresses && (is_in(ADDRESS_SECTIONS) || is_in(&["settings"])))
     }
 

@@ -69,6 +69,7 @@ pub struct StoredNodeState {
     pub voter_state: StoredVoterState,
     pub has_leftover_commands: bool,
     pub bans: Vec<u8>,
+    pub longest_stop: Duration,
 }
 
 impl StoredNodeState {
@@ -81,6 +82,7 @@ impl StoredNodeState {
         voter_state: StoredVoterState::Empty,
         has_leftover_commands: false,
         bans: Vec::new(),
+        longest_stop: Duration::ZERO,
     };
 }
 
@@ -265,8 +267,15 @@ impl Server {
     #[must_use]
     pub fn node_setup(&self, run: NodeRun) -> NodeSetup {
         let NodeRun { mut startup, local, seed_addresses, stored, generation, wall_clock_ms, entropy } = run;
-        let StoredNodeState { mut keys, flags, longest_lease, voter_state, has_leftover_commands, bans } =
-            stored;
+        let StoredNodeState {
+            mut keys,
+            flags,
+            longest_lease,
+            voter_state,
+            has_leftover_commands,
+            bans,
+            longest_stop,
+        } = stored;
 
         // A program that embeds flip may accept a second key while it changes its secret. That key
         // is not in the catalog, so it comes from the program's own settings. `for_library` decides
@@ -295,7 +304,7 @@ impl Server {
             keys,
             flags,
             longest_lease,
-            host: HostSetup { has_leftover_commands, bans, ..HostSetup::in_process() },
+            host: HostSetup { has_leftover_commands, bans, longest_stop, ..HostSetup::in_process() },
             is_federation: false,
         }
     }

@@ -293,6 +293,7 @@ impl NodeParts {
         // this server. Note those systems first, so that `restore_participation` can add them
         // again.
         self.replica.note_participation();
+        self.items.former.on_config(&mut self.base, &self.replica.adoption.wanted, &config);
         let what = self.replica.set_wanted_config(config);
         self.replica.apply_config(&mut self.base, &mut self.items);
         self.replica.restore_participation(&mut self.base);

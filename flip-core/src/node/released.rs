@@ -271,7 +271,10 @@ fn released_write(write: StateWrite) -> Option<Output> {
         StateWrite::Keys(keys) => Output::StoreKeys(keys),
         StateWrite::Flags(flags) => Output::StoreMarks(flags),
         StateWrite::Catalog { id, bytes, whole } => Output::StoreCatalog { id, bytes, whole },
-        StateWrite::LoadedFile(_) | StateWrite::VoterState(_) | StateWrite::Bans(_) => return None,
+        StateWrite::LoadedFile(_)
+        | StateWrite::VoterState(_)
+        | StateWrite::LongestStop(_)
+        | StateWrite::Bans(_) => return None,
     })
 }
 

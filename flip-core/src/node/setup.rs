@@ -89,6 +89,8 @@ pub struct HostSetup {
     pub has_leftover_commands: bool,
     /// The last [`StateWrite::Bans`]; empty if there was none.
     pub bans: Vec<u8>,
+    /// The last [`StateWrite::LongestStop`]; zero if there was none.
+    pub longest_stop: Duration,
     /// The privileges that the process has kept, if it has dropped any. Edits that need more are
     /// refused.
     pub retained_privileges: Option<PrivilegePlan>,
@@ -108,6 +110,7 @@ impl HostSetup {
             leftovers: Vec::new(),
             has_leftover_commands: false,
             bans: Vec::new(),
+            longest_stop: Duration::ZERO,
             retained_privileges: None,
             scripts: None,
             inspects_host: false,
@@ -146,6 +149,7 @@ impl Node {
             leftovers,
             has_leftover_commands,
             bans,
+            longest_stop,
             retained_privileges,
             scripts,
             inspects_host,
@@ -163,6 +167,7 @@ impl Node {
         if let Some(lease) = longest_lease {
             parts.base.leases.set_longest_lease(&parts.base.cx, lease);
         }
+        parts.base.leases.set_longest_stop(&parts.base.cx, longest_stop);
         if has_leftover_commands {
             parts.base.leases.set_commands_left(&parts.base.cx);
         }

@@ -292,6 +292,7 @@ impl SimWorld {
                 | StateWrite::LongestLease(_)
                 | StateWrite::Keys(_)
                 | StateWrite::Flags(_)
+                | StateWrite::LongestStop(_)
                 | StateWrite::Bans(_)
                 | StateWrite::LoadedFile(_),
             )

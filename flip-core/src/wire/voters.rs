@@ -54,6 +54,17 @@ pub(crate) enum VoterMessage {
     /// The sender has given up this set in a split brain within its founding (V18). The set that it
     /// follows now would look like an ordinary successor.
     Yielded(VoterSet),
+    /// Like [`Self::Claim`], for items with a `stop_timeout` (R15). An older release cannot read
+    /// it, and so grants nothing.
+    ClaimWithStop(SetId, DiskId, Option<u64>, Claim, StopTerms),
+}
+
+/// What a claim says of items with a `stop_timeout`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub(crate) struct StopTerms {
+    pub(crate) timeout_ms: u32,
+    /// True if the claimant has their leases already, so that all earlier holders have stopped.
+    pub(crate) is_held: bool,
 }
 
 /// A voter's answer to a proposed fencing token (rule V11).

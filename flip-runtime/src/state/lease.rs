@@ -6,9 +6,12 @@
 use std::io;
 use std::time::Duration;
 
+use flip_core::config::bounds;
 use flip_core::internal::limits;
 
 use super::{Context, StateDir};
+
+const STOP_FILE: &str = "lease.stop";
 
 impl StateDir {
     /// Replaces the stored duration durably.
@@ -34,6 +37,22 @@ impl StateDir {
              duration has elapsed"
         );
         Ok(Some(limits::MAX_LEASE_TTL))
+    }
+
+    /// Like [`Self::store_lease`], for leases with their `stop_timeout`. Older releases would take
+    /// such a length in the file `lease` for damage.
+    pub(super) fn store_longest_stop(&self, length: Duration) -> io::Result<()> {
+        let written = self.write(STOP_FILE, format!("{}\n", length.as_millis()).as_bytes());
+        written.with_context(|| format!("cannot store the longest `stop_timeout` in {}", self.dir.display()))
+    }
+
+    /// A damaged file counts as none, which leaves the times of the config. The longest possible
+    /// time would keep all services down for ten minutes.
+    pub(super) fn longest_stop(&self) -> io::Result<Duration> {
+        let longest = limits::MAX_LEASE_TTL + Duration::from_millis(*bounds::STOP_TIMEOUT.end());
+        let bytes = self.read(STOP_FILE, 64)?.unwrap_or_default();
+        let number = std::str::from_utf8(&bytes).ok().and_then(|text| text.trim_end().parse().ok());
+        Ok(number.map(Duration::from_millis).filter(|length| *length <= longest).unwrap_or_default())
     }
 }
 

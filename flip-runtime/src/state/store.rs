@@ -42,6 +42,7 @@ impl StateDir {
         Ok(StoredNodeState {
             voter_state: self.load_voter_state()?,
             longest_lease: self.longest_lease()?,
+            longest_stop: self.longest_stop()?,
             keys: self.load_keys()?,
             flags: self.load_flags()?,
             has_leftover_commands: self.commands_may_be_running(),
@@ -121,6 +122,7 @@ impl StateStore {
         match write {
             StateWrite::Generation(generation) => self.retries.store_generation(&self.dir, generation),
             StateWrite::LongestLease(lease) => self.retries.store_lease(&self.dir, lease),
+            StateWrite::LongestStop(length) => self.retries.store_longest_stop(&self.dir, length),
             StateWrite::Keys(keys) => self.retries.store_keys(&self.dir, &keys),
             StateWrite::Flags(flags) => self.writer.store_flags(&flags),
             StateWrite::Bans(bytes) => self.writer.store_bans(bytes),

@@ -1,4 +1,4 @@
-//! Writes three small files of the state dir, and retries the writes that fail. So a full disk
+//! Writes four small files of the state dir, and retries the writes that fail. So a full disk
 //! neither stops the daemon nor keeps it from starting. `StateStore` calls this from the event
 //! loop.
 //!
@@ -10,6 +10,7 @@
 //! | generation | It numbers the runs of this server, and the next number must be larger. |
 //! | keys | The cluster's keys may have been rotated, and differ from the config's. |
 //! | lease duration | The next run has forgotten this one's leases, and must wait until they end. |
+//! | time to stop | It must also wait until their holders have stopped. |
 
 use std::collections::BTreeSet;
 use std::io;
@@ -31,6 +32,7 @@ const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 pub struct PendingStateWrites {
     failed_generation: Option<FailedWrite<u64>>,
     failed_lease: Option<FailedWrite<Duration>>,
+    failed_stop: Option<FailedWrite<Duration>>,
     failed_keys: Option<FailedWrite<StoredKeys>>,
     /// True from a failed write of the lease duration at the start, until such a write succeeds.
     /// This server grants no leases meanwhile, because the next run would not wait long enough. A
@@ -70,6 +72,11 @@ impl PendingStateWrites {
         if self.failed_lease.is_none() {
             self.must_refuse_leases = false;
         }
+    }
+
+    pub(super) fn store_longest_stop(&mut self, state: &StateDir, length: Duration) {
+        let result = state.store_longest_stop(length);
+        self.failed_stop = self.schedule_retry_if_failed(length, result);
     }
 
     /// Stores the keys, now or at a retry.
@@ -116,6 +123,9 @@ impl PendingStateWrites {
         if let Some(failed) = self.failed_lease.take() {
             self.store_lease(state, failed.value);
         }
+        if let Some(failed) = self.failed_stop.take() {
+            self.store_longest_stop(state, failed.value);
+        }
         if let Some(failed) = self.failed_keys.take() {
             self.store_keys(state, &failed.value);
         }
@@ -134,8 +144,9 @@ impl PendingStateWrites {
         let lease = self.failed_lease.as_ref().map(|failed| failed.hint(&self.lease_risk(failed.value)));
         let keys =
             self.failed_keys.as_ref().map(|failed| failed.hint("the new key will be lost at a restart"));
+        let stop = self.failed_stop.as_ref().map(|failed| failed.hint("do not shorten a `stop_timeout`"));
 
-        [generation, lease, keys].into_iter().flatten()
+        [generation, lease, stop, keys].into_iter().flatten()
     }
 
     /// Describes the consequence of a missing lease duration.

@@ -58,9 +58,9 @@ struct Services {
     /// How often everything is done.
     #[arg(long, default_value_t = 3)]
     runs: usize,
-    /// The leases of flip.
-    #[arg(long, value_delimiter = ',', default_value = "20s")]
-    lease: Vec<String>,
+    /// The values of flip's `stop_timeout`.
+    #[arg(long, value_delimiter = ',', default_value = "3s,10s")]
+    stop: Vec<String>,
 }
 
 #[derive(Args)]
@@ -285,7 +285,7 @@ fn main() -> anyhow::Result<()> {
                 failover::Options { runs: args.runs, kinds, what, span: Duration::from_secs(args.span) };
             failover::run(&options, &flip_binary()?)
         }
-        Command::Services(args) => services_bench::run(args.runs, &args.lease, &flip_binary()?),
+        Command::Services(args) => services_bench::run(args.runs, &args.stop, &flip_binary()?),
         Command::Matrix(args) => {
             let all = || Fault::ALL.iter().map(|(_, fault)| *fault).collect();
             let options = matrix::Options {

@@ -13,8 +13,8 @@ pub struct ItemDetails {
 }
 
 impl ItemDetails {
-    /// Reads the modes from a status in JSON, and asks for the resources. The status is worth showing
-    /// without them, so an error is ignored.
+    /// Reads the modes from a status in JSON, and asks for the resources. The status is worth
+    /// showing without them, so an error is ignored.
     pub fn fetch(client: &ApiClient, status: &str) -> Self {
         let ResourcesResponse { resources, .. } = client.get("/v1/resources").unwrap_or_default();
         Self { modes: serde_json::from_str(status).unwrap_or_default(), resources }

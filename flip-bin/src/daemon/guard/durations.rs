@@ -1,9 +1,9 @@
-//! Remembers how long `down` took, and tells when that does not fit the lease.
+//! Remembers how long `down` took, and tells when that does not fit its time to stop.
 
 use std::time::Duration;
 
 use flip_core::config::bounds::MIN_HOOK_LEASE_MS;
-use flip_core::config::{Config, ReleaseMechanism};
+use flip_core::config::{Config, Item, ReleaseMechanism};
 use flip_core::id::ItemId;
 use flip_core::internal::lease::{down_budget, lease_for_down};
 use flip_core::internal::limits::MAX_LEASE_TTL;
@@ -37,22 +37,37 @@ impl SlowDowns {
 
     /// Describes the slowest `down`, if it does not fit.
     pub(super) fn problem(&self, config: &Config) -> Option<String> {
-        let budget = down_budget(config.lease);
-        if self.0.values().all(|took| *took < budget) {
+        if self.0.is_empty() {
             return None;
         }
 
         let by_hook = guardable_items(config)
             .filter(|(_, at)| config.systems[at.system].release == ReleaseMechanism::Hook);
-        let slowest = by_hook.filter_map(|(id, at)| Some((*self.0.get(&id.0)?, at))).max();
-        let (took, at) = slowest.filter(|(took, _)| *took >= budget)?;
+        let measured = by_hook
+            .filter_map(|(id, at)| Some((*self.0.get(&id.0)?, &config.systems[at.system].items[at.item])));
+        // A unit is killed a little before the end of its `stop_timeout`.
+        let budget = |item: &Item| item.stop_timeout.map_or(down_budget(config.lease), |stop| stop * 3 / 4);
+        let (took, item) =
+            measured.filter(|(took, item)| *took >= budget(item)).max_by_key(|(took, _)| *took)?;
 
-        let name = &config.systems[at.system].items[at.item].name;
-        let remedy = match lease_for_down(took) {
-            lease if lease <= MAX_LEASE_TTL => format!("set `lease` to {lease:?} or more"),
-            _ => "no lease fits, so make it stop faster".to_owned(),
+        let enough = Duration::from_secs((2 * took).as_secs() + 1);
+        let (limit, remedy) = match (item.stop_timeout, lease_for_down(took)) {
+            (Some(stop), _) => {
+                (format!("its `stop_timeout` is {stop:?}"), format!("raise that to {enough:?}"))
+            }
+            (None, lease) => {
+                let or_lease = if lease <= MAX_LEASE_TTL {
+                    format!(", or set `lease` to {lease:?} or more")
+                } else {
+                    String::new()
+                };
+                (
+                    format!("the lease leaves it {:?}", budget(item)),
+                    format!("give its system a `stop_timeout` of {enough:?}{or_lease}"),
+                )
+            }
         };
-        Some(format!("`down` of {name} took {took:.1?}, but the lease leaves it {budget:?}; {remedy}"))
+        Some(format!("`down` of {} took {took:.1?}, but {limit}; {remedy}", item.name))
     }
 }
 

@@ -139,8 +139,9 @@ impl HookGuard {
         let Some(item) = SavedItem::of(config, call.item, &state.engine, node.fencing_token(id)) else {
             return hook;
         };
+        let stop = state.stop_of(node, id, call.item);
         let was_up = state.items.get(&id).is_some_and(|item| item.record.unfinished.is_none());
-        state.record(id, call.item, ItemRecord { item, unfinished: Some(mark) });
+        state.record(id, call.item, ItemRecord { item, unfinished: Some(mark), stop });
 
         let guard = self.clone();
         let HookCall { action, reason, .. } = *call;
@@ -176,7 +177,8 @@ impl HookGuard {
                 continue;
             };
             let unfinished = state.items.get(&id).and_then(|known| known.record.unfinished.clone());
-            state.record(id, at, ItemRecord { item, unfinished });
+            let stop = state.stop_of(node, id, at);
+            state.record(id, at, ItemRecord { item, unfinished, stop });
             obsolete.remove(&id);
         }
 
@@ -231,11 +233,28 @@ impl GuardState {
         self.next_heartbeat.get_or_insert(Time::ZERO);
     }
 
+    /// Returns the time to stop of an item's lease, or of its last one.
+    fn stop_of(&self, node: &Node, id: ItemId, at: ItemRef) -> Option<Duration> {
+        node.lease_term(at).map_or_else(|| self.items.get(&id)?.record.stop, |term| term.stop)
+    }
+
+    /// An edit changes that time only when the voters have granted the item again.
+    fn update_stop_times(&mut self, node: &Node) {
+        let mut changed = Vec::new();
+        for (id, GuardedItem { at, record }) in &self.items {
+            let stop = self.stop_of(node, *id, *at);
+            if stop != record.stop {
+                changed.push((*id, *at, ItemRecord { stop, ..record.clone() }));
+            }
+        }
+        changed.into_iter().for_each(|(id, at, record)| self.record(id, at, record));
+    }
+
     fn record_up(&mut self, id: ItemId) {
         if let Some(GuardedItem { at, record }) = self.items.get(&id) {
             let mut item = record.item.clone();
             item.update_notes(&self.engine);
-            self.record(id, *at, ItemRecord { item, unfinished: None });
+            self.record(id, *at, ItemRecord { item, unfinished: None, stop: record.stop });
         }
     }
 
@@ -260,6 +279,7 @@ impl GuardState {
         if self.writer.take_due_retry(now) {
             self.rewrite_files();
         }
+        self.update_stop_times(node);
         self.save_scripts_if_changed();
         self.start_error = self.keep_process_running().err();
 
@@ -269,9 +289,9 @@ impl GuardState {
             .items
             .values()
             .filter(|item| config.systems[item.at.system].release == ReleaseMechanism::Hook);
-        let first_to_end =
-            by_hook.filter_map(|item| node.lease_term(item.at)).filter(|term| now < term.until).min();
-        self.send_deadline(first_to_end.map(|term| term.guard_deadline(now)));
+        let terms = by_hook.filter_map(|item| node.lease_term(item.at)).filter(|term| now < term.until);
+        let first_to_end = terms.clone().min();
+        self.send_deadline(terms.map(|term| term.guard_deadline(now)).min());
 
         if let Some((term, file)) = first_to_end.zip(self.lease_file.clone())
             && self.written_lease.replace(term) != Some(term)

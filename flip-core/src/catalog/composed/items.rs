@@ -136,6 +136,11 @@ impl ComposedModel {
             entries.systems.get_mut(*at)?.items = items.collect();
         }
         let LoadedEntries { config, mut warnings, .. } = compose::load_effective(&entries, local).ok()?;
+        // A script's item loses the names under `apart` that are no items here.
+        let has_script = changed.keys().any(|at| self.config.systems[*at].has_script());
+        if has_script && warnings.iter().any(|warning| warning.is_about_apart) {
+            return None;
+        }
         // An item's key `apart` names other items. Those were left out of this config, so warnings
         // about that key are false here.
         warnings.retain(|warning| matches!(warning.key, CatalogKey::Item(..)) && !warning.is_about_apart);

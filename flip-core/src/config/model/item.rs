@@ -3,6 +3,7 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::base::id::ItemId;
 use crate::config::{
@@ -30,6 +31,7 @@ pub struct ItemSpec {
     pub placing: Option<Arc<PlacementConstraints>>,
     pub policy: ItemPolicy,
     pub mode: ItemMode,
+    pub stop_timeout: Option<Duration>,
     pub checks: Vec<Check>,
     pub notify: Option<Arc<Executable>>,
     pub of_pool: bool,
@@ -63,10 +65,12 @@ pub enum ItemProperty {
     Retired,
     /// An operator has stopped or paused it.
     StoppedOrPaused,
+    /// It has a `stop_timeout`.
+    TimedStop,
 }
 
 impl ItemProperty {
-    pub(super) const ALL: [Self; 10] = [
+    pub(super) const ALL: [Self; 11] = [
         Self::Leased,
         Self::TakenWithoutQuorum,
         Self::Checked,
@@ -77,6 +81,7 @@ impl ItemProperty {
         Self::Notifying,
         Self::Retired,
         Self::StoppedOrPaused,
+        Self::TimedStop,
     ];
 }
 
@@ -91,11 +96,36 @@ impl Deref for ModelItem {
 impl From<Item> for ModelItem {
     fn from(item: Item) -> Self {
         let Item { name, id, home, stay, retired, .. } = item;
-        let Item { prefer, placing, policy, mode, checks, notify, of_pool, global, own, first, ip, .. } =
-            item;
+        let Item {
+            prefer,
+            placing,
+            policy,
+            mode,
+            stop_timeout,
+            checks,
+            notify,
+            of_pool,
+            global,
+            own,
+            first,
+            ip,
+            ..
+        } = item;
 
-        let spec =
-            ItemSpec { prefer, placing, policy, mode, checks, notify, of_pool, global, own, first, ip };
+        let spec = ItemSpec {
+            prefer,
+            placing,
+            policy,
+            mode,
+            stop_timeout,
+            checks,
+            notify,
+            of_pool,
+            global,
+            own,
+            first,
+            ip,
+        };
         Self { name, id, home, stay, retired, spec: Arc::new(spec) }
     }
 }
@@ -105,8 +135,20 @@ impl ModelItem {
     #[must_use]
     pub fn to_item(&self) -> Item {
         let Self { name, id, home, stay, retired, spec } = self.clone();
-        let ItemSpec { prefer, placing, policy, mode, checks, notify, of_pool, global, own, first, ip } =
-            Arc::unwrap_or_clone(spec);
+        let ItemSpec {
+            prefer,
+            placing,
+            policy,
+            mode,
+            stop_timeout,
+            checks,
+            notify,
+            of_pool,
+            global,
+            own,
+            first,
+            ip,
+        } = Arc::unwrap_or_clone(spec);
 
         Item {
             name,
@@ -116,6 +158,7 @@ impl ModelItem {
             placing,
             policy,
             mode,
+            stop_timeout,
             stay,
             checks,
             notify,
@@ -139,6 +182,7 @@ impl ModelItem {
             ItemProperty::Homed => self.home.is_some(),
             ItemProperty::Notifying => self.notify.is_some(),
             ItemProperty::Retired => self.retired,
+            ItemProperty::TimedStop => self.stop_timeout.is_some(),
             ItemProperty::StoppedOrPaused => self.mode != ItemMode::Running,
         }
     }

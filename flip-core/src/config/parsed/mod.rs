@@ -204,6 +204,7 @@ pub(super) fn read(
     handlers::apply_default_isolation(&mut parsed, scripts);
     first::apply_default_isolation(&mut parsed);
     super::services::apply(root, &mut parsed, scripts, problems);
+    super::stop_timeout::apply(root, &mut parsed, scripts, problems);
     edition::apply(root, &mut parsed, scripts, &mut problems.edition);
     Some(parsed)
 }

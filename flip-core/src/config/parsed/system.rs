@@ -125,6 +125,7 @@ settings! {
         policy: ItemPolicy => flatten(ItemPolicy::default());
 
         given_keys: GivenKeys;
+        stop_timeout: Option<std::time::Duration>;
         /// The whole object, if it has more keys than flip reads.
         hook_settings: Option<serde_json::Map<String, serde_json::Value>>;
         /// Its addresses, in an `ip` system.

@@ -122,6 +122,7 @@ fn resolve_item(
         policy: ItemPolicy { failback: failback::for_item(item, system), ..item.policy },
         stay: None,
         mode: ItemMode::Running,
+        stop_timeout: item.stop_timeout,
         checks: item.checks.clone(),
         notify: item.ip_keys.notify.clone().or_else(|| system.hooks.notify.clone()),
         of_pool: item.ip_keys.from_pool,

@@ -90,6 +90,8 @@ pub(crate) enum NodeTimer {
     /// Check whether servers and items that have left the config, but were still in use, can be
     /// dropped now.
     DropLeftovers,
+    /// Check whether removed and redefined items have stopped.
+    FormerDefinitions,
     /// Repeat entries of the catalog, and answer commands whose entries were not confirmed in time.
     Catalog,
     /// Repeat a question about a change of the config, or stop waiting for its answers.
@@ -151,6 +153,7 @@ impl NodeTimer {
             | Self::Inheritance
             | Self::FirstHome
             | Self::DropLeftovers
+            | Self::FormerDefinitions
             | Self::Catalog
             | Self::Inquiry
             | Self::Stay

@@ -198,6 +198,12 @@ impl Observer<'_> {
             AcquireBlocker::Probe(_) => self.probe_wait_reason(at, now)?,
             AcquireBlocker::FirstHome { .. } => WaitReason::Settling,
             AcquireBlocker::Notify => WaitReason::Notify { server: cx.server_name(cx.config.me) },
+            AcquireBlocker::FormerDefinition => {
+                match self.items.former.awaited_by(cx.item_id(at))?.1.server {
+                    Some(server) => WaitReason::OtherConfig { holder: cx.server_name(server) },
+                    None => WaitReason::Settling,
+                }
+            }
             AcquireBlocker::OtherVersion => WaitReason::ReplacedSystem,
             AcquireBlocker::Lease => {
                 let lease = self.base.leases.explain(cx, at, now);

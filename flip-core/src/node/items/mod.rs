@@ -51,6 +51,7 @@ pub(crate) struct Items {
     pub(crate) fitness: FitnessTracker,
     pub(crate) assignment: Assignment,
     pub(crate) host: HostNetwork,
+    pub(crate) former: moves::former_definitions::FormerDefinitions,
     handover_requests: HandoverRequests,
 }
 
@@ -73,8 +74,9 @@ impl Items {
         (old, new): (&Model, &Model),
         now: Time,
     ) -> (Vec<Option<usize>>, Vec<usize>) {
-        let Self { table, fitness, assignment, host, handover_requests: _ } = self;
+        let Self { table, fitness, assignment, host, former, handover_requests: _ } = self;
 
+        former.reindex();
         table.reindex(to, new, now);
         assignment.reindex(to, new);
         if host.reindex(to, old, new) {

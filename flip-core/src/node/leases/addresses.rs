@@ -35,13 +35,15 @@ use crate::node::leases::NodeLeases;
 use crate::node::leases::quarantine::runs_this_config;
 use crate::node::membership::Membership;
 use crate::rules::lease::{ClaimDecision, ClaimEpoch};
+use crate::wire::voters::StopTerms;
 
 /// The counter that marks an entry of a claim as an address of the item before it.
 pub(super) const ADDRESS_ENTRY: u32 = 0;
 
-/// The claims that fit into one datagram, and propose the same fencing token.
+/// The claims that fit into one datagram, and have the same fencing token and time to stop.
 pub(super) struct ClaimDatagram {
     pub(super) token: Option<u64>,
+    pub(super) stop: Option<StopTerms>,
     /// The items, each followed by its addresses, as in the module's documentation.
     pub(super) entries: Vec<(u64, u32)>,
 }
@@ -74,6 +76,9 @@ pub(super) struct ItemClaim {
     pub(super) claimant: usize,
     pub(super) epoch: ClaimEpoch,
     pub(super) lease: Duration,
+    pub(super) stop: Option<StopTerms>,
+    /// By the claimant's clock.
+    pub(super) sent: Time,
     /// The addresses that it names.
     pub(super) addresses: Vec<u64>,
 }
@@ -92,15 +97,15 @@ impl NodeLeases {
                 entries.extend(addresses.into_iter().map(|id| (id, ADDRESS_ENTRY)));
             }
 
-            let token = self.tokens[*position].proposed;
+            let (token, stop) = (self.tokens[*position].proposed, self.stop_terms(cx, *position));
             match datagrams.last_mut() {
                 Some(last)
-                    if last.token == token
+                    if (last.token, last.stop) == (token, stop)
                         && last.entries.len() + entries.len() <= limits::CLAIMS_PER_DATAGRAM =>
                 {
                     last.entries.extend(entries);
                 }
-                _ => datagrams.push(ClaimDatagram { token, entries }),
+                _ => datagrams.push(ClaimDatagram { token, stop, entries }),
             }
         }
         datagrams
@@ -109,8 +114,18 @@ impl NodeLeases {
     /// Decides a claim as a voter. It is refused while one of its addresses is promised under
     /// another item. It is also refused while there are promises for another version of its system,
     /// that is, for a system which replaces it or which it replaces (see `versions`).
-    pub(super) fn decide_claim(&mut self, cx: &Ctx, members: &Membership, claim: ItemClaim) -> ClaimDecision {
-        let ItemClaim { position, claimant, epoch, lease, addresses } = claim;
+    pub(super) fn decide_claim(
+        &mut self,
+        cx: &mut Ctx,
+        members: &Membership,
+        claim: ItemClaim,
+    ) -> ClaimDecision {
+        let wait = self.forgotten_holder_wait(cx, &claim);
+        if !wait.is_zero() {
+            return ClaimDecision::Refused(wait);
+        }
+
+        let ItemClaim { position, claimant, epoch, lease, stop, sent, addresses } = claim;
         if let Err(wait) = self.try_switch_version(cx, cx.item_index.item(position).system) {
             return ClaimDecision::Refused(wait);
         }
@@ -127,6 +142,13 @@ impl NodeLeases {
 
         let decision = self.voter.claim((position, id), claimant, epoch, lease, cx.now);
         if decision == ClaimDecision::Granted {
+            self.voter.set_stop(
+                (position, id),
+                (stop.map(StopTerms::timeout).unwrap_or_default(), sent),
+                lease,
+                cx.now,
+            );
+            self.persist_longest_stop(cx, lease);
             self.record_addresses(cx, id, PromisedAddresses { ids, is_from_own_config });
         }
         decision

@@ -25,9 +25,8 @@ impl NodeLeases {
     pub(crate) fn on_grant(&mut self, cx: &mut Ctx, voter: usize, grant: &Grant) {
         let sent = Time::from_nanos(grant.sent);
         // The answer is ignored if it is for an earlier process of this node. It is also ignored if
-        // a voter has got another disk since the claim was sent, because the grant may then be from
-        // the old disk, which no longer votes.
-        if grant.session != self.holder.session() || sent < self.disks_changed_at {
+        // a voter has got another disk since the claim was sent, or an item another time to stop.
+        if grant.session != self.holder.session() || sent < self.grants_count_from {
             return;
         }
         self.on_claims_answered(cx, voter, sent);

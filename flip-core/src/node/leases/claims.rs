@@ -205,12 +205,16 @@ impl NodeLeases {
         let session = self.holder.session();
         let sent = cx.now.as_nanos();
         let lease_ms = self.lease_ms();
-        for ClaimDatagram { token, entries } in datagrams {
+        for ClaimDatagram { token, stop, entries } in datagrams {
             let claim = Claim { electorate: cx.voters_hash, session, sent, lease_ms, items: entries };
             if voter == cx.config.me {
                 self.vote_on_token(cx, voter, &claim, token);
             } else if let Some((set, disk)) = cx.voting.claim_target(voter) {
-                cx.send_to_voter(voter, &VoterMessage::Claim(set, disk, token, claim));
+                let message = match stop {
+                    Some(stop) => VoterMessage::ClaimWithStop(set, disk, token, claim, stop),
+                    None => VoterMessage::Claim(set, disk, token, claim),
+                };
+                cx.send_to_voter(voter, &message);
             } else {
                 // This is the format of release 0.1.0, which has no tokens.
                 cx.send(voter, &Message::Claim(claim));
@@ -232,7 +236,16 @@ impl NodeLeases {
             let Some(epoch) = self.holder.epoch(*position) else { continue };
             let id = cx.item_index.id(*position);
             let addresses = self.addresses.ids(cx, *position);
-            let claim = ItemClaim { position: *position, claimant: me, epoch, lease: self.lease, addresses };
+            let (stop, sent) = (self.stop_terms(cx, *position), cx.now);
+            let claim = ItemClaim {
+                position: *position,
+                claimant: me,
+                epoch,
+                lease: self.lease,
+                stop,
+                sent,
+                addresses,
+            };
             let decision = self.decide_claim(cx, members, claim);
             let (answer, retry_after) = match decision {
                 ClaimDecision::Granted => (ClaimResponse::Granted, None),

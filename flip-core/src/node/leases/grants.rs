@@ -9,12 +9,14 @@ use std::time::Duration;
 
 use crate::base::id::ItemId;
 use crate::base::limits;
+use crate::base::time::Time;
 use crate::node::channel::ctx::Ctx;
 use crate::node::leases::NodeLeases;
 use crate::node::leases::addresses::{ADDRESS_ENTRY, ItemClaim};
 use crate::node::membership::Membership;
 use crate::rules::lease::{ClaimDecision, ClaimEpoch, max_requested_lease};
 use crate::wire::message::{Claim, Grant, Message};
+use crate::wire::voters::StopTerms;
 
 /// Where a claimant runs, compared with the earlier process of its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +37,7 @@ impl NodeLeases {
         }
         if cx.grants_leases(cx.config.me) {
             // This format does not name the claimant's disk, so the same host is assumed.
-            self.grant(cx, members, from, claim, Succession::SameHost);
+            self.grant(cx, members, from, (claim, None), Succession::SameHost);
         }
     }
 
@@ -45,7 +47,7 @@ impl NodeLeases {
         cx: &mut Ctx,
         members: &Membership,
         from: usize,
-        claim: &Claim,
+        (claim, stop): (&Claim, Option<StopTerms>),
         succession: Succession,
     ) {
         // The protocol allows no more entries in one claim, so a longer claim is malformed.
@@ -72,7 +74,8 @@ impl NodeLeases {
 
             let epoch = ClaimEpoch { session: claim.session, counter: *counter };
             let addresses = addresses.iter().map(|(address, _)| *address).collect();
-            let item = ItemClaim { position, claimant: from, epoch, lease, addresses };
+            let sent = Time::from_nanos(claim.sent);
+            let item = ItemClaim { position, claimant: from, epoch, lease, stop, sent, addresses };
             let is_promised_to_earlier_host = succession == Succession::OtherHost
                 && self.voter.is_promised_to_earlier_run(position, from, claim.session, cx.now);
             let decision = if is_promised_to_earlier_host {

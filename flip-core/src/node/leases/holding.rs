@@ -3,7 +3,7 @@
 //!
 //! An item is given up a safety margin before its lease expires. With L as the length of a lease,
 //! the margin is L/16 for an address that the kernel removes, and L/3 for an item that a `down`
-//! hook has to release.
+//! hook has to release, unless it has a `stop_timeout` (`stops.rs`).
 //!
 //! The node has both roles: `self.holder` has its own claims and the grants for them, and
 //! `self.voter` has the grants that it gives as a voter. An item is claimed exactly if it has an
@@ -23,6 +23,7 @@ use crate::node::leases::{NodeLeases, PendingClaim};
 use crate::node::membership::Membership;
 use crate::rules::lease::{
     Deadline, LeaseStatus, LeaseTerm, down_budget, hook_release_margin, max_requested_lease,
+    timed_stop_margin,
 };
 
 impl NodeLeases {
@@ -44,7 +45,10 @@ impl NodeLeases {
     /// Returns how long before its deadline an item is given up. To remove an address takes one
     /// call to the kernel, but a down hook must finish before the lease expires.
     pub(crate) fn release_margin(&self, cx: &Ctx, at: ItemRef, now: Time) -> Duration {
-        self.margin(!cx.released_by_kernel(at), now)
+        match self.last_term_with_stop(cx, at) {
+            Some(term) => timed_stop_margin(term.length),
+            None => self.margin(!cx.released_by_kernel(at), now),
+        }
     }
 
     pub(super) fn margin(&self, is_released_by_hook: bool, now: Time) -> Duration {
@@ -59,7 +63,9 @@ impl NodeLeases {
 
     /// Returns the end and the length of an item's lease; none without a lease.
     pub(crate) fn lease_term(&self, cx: &Ctx, at: ItemRef) -> Option<LeaseTerm> {
-        Some(LeaseTerm { until: self.lease_deadline(cx, at)?, length: self.holder.length(cx.now) })
+        let until = self.lease_deadline(cx, at)?;
+        let stop = self.stops.of_lease(cx.item_index.at(at), until);
+        Some(LeaseTerm { until, length: self.holder.length(cx.now), stop })
     }
 
     /// Returns whether an item has the lease that it needs. True if it needs none.
@@ -113,6 +119,7 @@ impl NodeLeases {
         }
 
         self.holder.claim(position);
+        self.stops.on_claim_begun(cx, position);
         // The lease timer watches a claim from when it is sent. This item is here already.
         if self.first_lease_deadlines.contains_key(&position) {
             self.shared.insert(position);
@@ -185,6 +192,7 @@ impl NodeLeases {
         self.first_lease_deadlines.remove(&position);
         self.report_lease_held(cx, position, false);
         self.tokens.0.remove(&position);
+        self.stops.on_claim_ended(position);
         self.shared.remove(position);
 
         let Some(epoch) = self.holder.give_up(position, id) else { return };

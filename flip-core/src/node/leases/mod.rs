@@ -27,6 +27,7 @@ mod reindex;
 pub(crate) mod releases;
 pub(crate) mod renewals;
 mod shared;
+mod stops;
 mod tokens;
 mod versions;
 mod voter_changes;
@@ -43,6 +44,7 @@ use crate::node::leases::addresses::LeasedAddresses;
 use crate::node::leases::busy::Backlog;
 use crate::node::leases::length::LeaseConditions;
 use crate::node::leases::releases::PendingRelease;
+use crate::node::leases::stops::StopTimes;
 use crate::node::leases::window::ClaimWindow;
 use crate::rules::lease::shared::SharedDeadline;
 use crate::rules::lease::token::{ClaimTokens, TokenCounter};
@@ -126,8 +128,10 @@ pub(crate) struct NodeLeases {
     /// True if some item needs a lease or has an address with a lifetime.
     pub(crate) in_use: bool,
     last_membership: MembershipSummary,
-    /// When a voter last got another disk. Grants of earlier claims may be from the old one.
-    disks_changed_at: Time,
+    stops: StopTimes,
+    /// The grants of earlier claims may be from a voter's former disk, or for another
+    /// `stop_timeout`.
+    grants_count_from: Time,
     /// The fencing token of each item's claim.
     pub(crate) tokens: ClaimTokens,
     /// The tokens that this node knows of, as a claimant and as a voter.
@@ -174,7 +178,8 @@ impl NodeLeases {
             has_hook_leases: has_hook_leases(config),
             in_use: uses_leases_or_lifetimes(config),
             last_membership: MembershipSummary::default(),
-            disks_changed_at: Time::ZERO,
+            stops: StopTimes::new(config, now),
+            grants_count_from: Time::ZERO,
             tokens: ClaimTokens::default(),
             token_counter: TokenCounter::default(),
             deferred_votes: Vec::new(),

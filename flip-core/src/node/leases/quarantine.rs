@@ -83,6 +83,7 @@ impl NodeLeases {
         if let Some(longest) = self.longest_promise.promise(lease, cx.now) {
             cx.emit(StateWrite::LongestLease(longest));
         }
+        self.persist_longest_stop(cx, lease);
     }
 
     /// Sets whether the length of promises can be stored, from which the next generation computes

@@ -16,6 +16,7 @@ impl NodeLeases {
             debug_assert!(!self.is_claimed(slot), "a claimed item must stay in the config");
             self.voter.forget_item(slot, id);
             self.holder.give_up(slot, id);
+            self.stops.on_claim_ended(slot);
             self.shared.remove(slot);
             self.tokens.0.remove(&slot);
             self.pending_claims.remove(&slot);
@@ -78,7 +79,8 @@ impl NodeLeases {
             backlog: _,
             in_use,
             last_membership: _,
-            disks_changed_at: _,
+            stops: _,
+            grants_count_from: _,
             tokens,
             token_counter: _,
             deferred_votes: _,

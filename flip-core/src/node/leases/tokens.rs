@@ -116,7 +116,8 @@ impl NodeLeases {
             let Some(position) = cx.item_index.find(ItemId(id)) else { continue };
             // The item was granted just now if it is promised to the claimant for a whole lease.
             let is_granted = self.voter.promised_for(position, cx.now) >= promise_duration(lease)
-                && self.voter.promised_to(position, cx.now) == Some(from);
+                && self.voter.promised_to(position, cx.now) == Some(from)
+                && !self.voter.is_promised_to_earlier_run(position, from, session, cx.now);
             if is_granted {
                 let is_accepted =
                     self.token_counter.accept(ItemId(id), ClaimEpoch { session, counter }, token);

@@ -77,11 +77,11 @@ impl NodeLeases {
             let before = previous.set().and_then(|set| set.all_voters().find(|voter| voter.name == *name));
             if before.is_none_or(|voter| voter.disk != Some(*disk)) {
                 // That server's grants came from another disk or, in legacy mode, from an unknown
-                // one, so they no longer count. `disks_changed_at` makes this node also ignore the
+                // one, so they no longer count. `grants_count_from` makes this node also ignore the
                 // grants that are still on their way.
                 self.holder.forget_grants(*server);
                 self.shared.map_granters(|voter| Some(voter).filter(|voter| voter != server));
-                self.disks_changed_at = cx.now;
+                self.grants_count_from = cx.now;
             }
         }
 
@@ -95,6 +95,7 @@ impl NodeLeases {
         // If clusters have merged, the new set may be the first that can replace tokens which are
         // too low. The leases with such tokens end now, and are claimed again.
         self.end_outdated_leases(cx);
+        self.update_stop_times(cx);
         cx.timers.set_earlier(NodeTimer::Lease, cx.now);
     }
 
@@ -113,6 +114,7 @@ impl NodeLeases {
     pub(crate) fn voter_set_changed(&mut self, config: &Model, now: Time) {
         let longest = self.longest_promise.lease().max(self.lease).max(max_requested_lease(config));
         self.voter.voter_set_changed(longest, now);
+        self.stops.forget_promises(now);
     }
 
     /// Returns the time until which a quorum of voters may still refuse new leases after
@@ -125,11 +127,11 @@ impl NodeLeases {
 
     /// Returns when this voter's last promise so far ends.
     pub(crate) fn promises_end(&self) -> Time {
-        self.longest_promise.end()
+        self.longest_promise.end().max(self.stops.promises_end())
     }
 
     pub(crate) fn longest_promise_duration(&self) -> Duration {
-        promise_duration(self.longest_promise.lease().max(self.lease))
+        promise_duration(self.longest_promise.lease().max(self.lease).max(self.stops.longest_promised()))
     }
 
     /// Returns the time from which this voter may grant new leases. Until then it waits for

@@ -136,6 +136,7 @@ impl NodeParts {
             }
             NodeTimer::Balance => replica.balance_homes(base, items),
             NodeTimer::Voters => self.schedule_voter_agreement(),
+            NodeTimer::FormerDefinitions => items.poll_former_definitions(base),
             NodeTimer::DropLeftovers => replica.ping_retired_servers(base, items),
             NodeTimer::Catalog => {
                 replica.retransmit_pushes(base);

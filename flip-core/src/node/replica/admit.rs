@@ -264,7 +264,15 @@ fn describe_restart(present: &Model, wanted: &Model, at: ItemRef) -> Option<Stri
     match pairs.take_while(|(a, b)| a == b && (old.ip == new.ip || !a.contains_key("ip"))).count() {
         kept if kept == before.len() => None,
         0 => Some(new.name.clone()),
-        kept => Some(format!("{} from its resource {} on", new.name, kept + 1)),
+        kept => {
+            let kind = ["unit", "agent", "script"].iter().find_map(|key| before[kept].get(*key)?.as_str());
+            let other = if before[kept].contains_key("ip") {
+                "its address".to_owned()
+            } else {
+                format!("its resource {}", kept + 1)
+            };
+            Some(format!("{} from {} on", new.name, kind.unwrap_or(&other)))
+        }
     }
 }
 

@@ -93,6 +93,7 @@ impl ReplicaManager {
         items.on_redefined(base, &merged.redefined);
         // Items may have begun or ceased to need a lease (`"isolated": "drop"`).
         items.on_isolation_policy(base, &old, &index_map);
+        base.leases.update_stop_times(&mut base.cx);
         self.start_additions(base, items, &old, &index_map, &new_checks);
 
         if is_self_removed && base.members.leaving.is_none() {

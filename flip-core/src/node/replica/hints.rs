@@ -11,6 +11,7 @@ use serde_json::{Map, Value};
 use crate::base::id::ServerHash;
 use crate::base::quorum::majority;
 use crate::catalog::{Catalog, Edit, EntryChanges, PER_HOST_INTERFACE_HINT, describe_changes_by_server};
+use crate::config::ItemMode;
 use crate::config::{Model, VOTES};
 use crate::io::Command;
 use crate::node::channel::ctx::Ctx;
@@ -67,7 +68,13 @@ impl ReplicaManager {
             hints.push(hint);
         }
         hints.extend(self.unused_voters(base).into_iter().map(|server| unused_voter_hint(&base.cx, server)));
-        for at in base.cx.config.unplaceable_items().take(MAX_HINTS_PER_KIND) {
+        for at in base
+            .cx
+            .config
+            .unplaceable_items()
+            .filter(|at| base.cx.config.item_at(*at).mode != ItemMode::Stopped)
+            .take(MAX_HINTS_PER_KIND)
+        {
             let system = &base.cx.config.systems[at.system];
             hints.push(no_eligible_server_hint(&system.name, &system.items[at.item].name));
         }

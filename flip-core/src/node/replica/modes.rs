@@ -87,7 +87,8 @@ pub(super) fn clean_up(
         let items = after.systems.iter().find(|it| it.name == *system).map(|it| &it.items);
 
         match items.and_then(|items| Some(&items[items.position_of(item.id)?])) {
-            // A config file has removed the item. A later item of that name must not inherit its mode.
+            // A config file has removed the item. A later item of that name must not inherit its
+            // mode.
             None => changes.set_mode(catalog, (system, &item.name), ItemMode::Running, stamp),
             // A paused item stays where it is, as in a freeze.
             Some(item) if mode == ItemMode::Paused && item.mode != mode => {

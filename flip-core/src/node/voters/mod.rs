@@ -54,8 +54,10 @@ use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
 use crate::rules::voters::goal::VoterGoal;
 use crate::rules::voters::settlement::Settlement;
+use crate::wire::message::Claim;
 use crate::wire::message::EntriesAck;
 use crate::wire::stored::StoredVoterState;
+use crate::wire::voters::StopTerms;
 use crate::wire::voters::{Acceptor, VoterMessage, VoterSource, VoterState, VoterStatus};
 
 /// How often the agreement is looked at while something is under way.
@@ -272,11 +274,12 @@ impl VoterAgreement {
             // A claim asks this voter for leases, and proposes a fencing token for them.
             VoterMessage::Claim(set, disk, token, claim) => {
                 if self.may_grant(base, replica, from, set, disk) {
-                    // If the claimant has restarted on the same host, it inherits the leases that
-                    // were promised to its earlier process.
-                    let succession = self.succession(base, from);
-                    base.leases.grant(&mut base.cx, &base.members, from, &claim, succession);
-                    base.leases.vote_on_token(&mut base.cx, from, &claim, token);
+                    self.on_claim(base, from, &claim, token, None);
+                }
+            }
+            VoterMessage::ClaimWithStop(set, disk, token, claim, stop) => {
+                if self.may_grant(base, replica, from, set, disk) {
+                    self.on_claim(base, from, &claim, token, Some(stop));
                 }
             }
             VoterMessage::TokenVote(vote) => base.leases.on_token_vote(&mut base.cx, from, &vote),
@@ -291,6 +294,21 @@ impl VoterAgreement {
             }
             VoterMessage::Ack(set, ack) => self.on_catalog_ack(base, replica, from, set, ack),
         }
+    }
+
+    fn on_claim(
+        &self,
+        base: &mut LowerLayers,
+        from: usize,
+        claim: &Claim,
+        token: Option<u64>,
+        stop: Option<StopTerms>,
+    ) {
+        // If the claimant has restarted on the same host, it inherits the leases that were promised
+        // to its earlier process.
+        let succession = self.succession(base, from);
+        base.leases.grant(&mut base.cx, &base.members, from, (claim, stop), succession);
+        base.leases.vote_on_token(&mut base.cx, from, claim, token);
     }
 
     /// Returns whether this node answers a claim or renewal of leases that names this set and disk

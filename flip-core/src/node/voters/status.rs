@@ -77,7 +77,7 @@ impl VoterAgreement {
 
         // This is how long promises under earlier sets may still last, rounded up. The quarantine
         // covers the promises of this server's earlier runs.
-        let promises = self.promises_end.max(base.leases.quarantine_end()).since(now);
+        let promises = self.promises_end.max(base.leases.forgotten_promises_end()).since(now);
         let promises_ms =
             u32::try_from(millis(promises) + u64::from(!promises.is_zero())).unwrap_or(u32::MAX);
 

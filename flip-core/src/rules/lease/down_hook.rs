@@ -6,6 +6,16 @@
 //!  L/3         the daemon starts `down`; if the daemon hangs, its guard kills it and does so
 //!  L/12        a `down` that still runs is cancelled, and the item becomes unclean
 //! ```
+//!
+//! An item with a `stop_timeout` S has its own times (rule R15). Its voters keep their promises for
+//! S after the lease, so its stop can begin later and take longer:
+//!
+//! ```text
+//!  time left   what happens
+//!  L/8         the daemon or its guard starts `down`
+//!  L/8 - S     the hook is cancelled
+//!  -S          another server may get the lease
+//! ```
 
 use std::time::Duration;
 
@@ -28,6 +38,11 @@ pub(crate) fn hook_release_margin(lease: Duration) -> Duration {
     lease / 3
 }
 
+/// Like [`hook_release_margin`], for an item with a `stop_timeout`.
+pub(crate) fn timed_stop_margin(lease: Duration) -> Duration {
+    lease / 8
+}
+
 /// Returns how often the daemon reports to its guard.
 #[must_use]
 pub fn guard_heartbeat_interval(lease: Duration) -> Duration {
@@ -41,22 +56,37 @@ pub struct LeaseTerm {
     pub until: Time,
     /// Its length.
     pub length: Duration,
+    /// The item's `stop_timeout`, for which the voters wait after its end.
+    pub stop: Option<Duration>,
 }
 
 impl LeaseTerm {
+    /// Returns when the item is given up.
+    pub(crate) fn release_at(self) -> Time {
+        self.until
+            - if self.stop.is_some() {
+                timed_stop_margin(self.length)
+            } else {
+                hook_release_margin(self.length)
+            }
+    }
+
+    fn down_budget(self) -> Duration {
+        self.stop.unwrap_or_else(|| down_budget(self.length))
+    }
+
     /// Returns when a `down` hook must have ended. The rest of the lease is for telling the other
     /// servers that the item is unclean.
     #[must_use]
     pub fn down_deadline(self) -> Time {
-        self.until - hook_release_margin(self.length) + down_budget(self.length)
+        self.release_at() + self.down_budget()
     }
 
     /// Returns when the guard kills a daemon that has sent no heartbeat since `heartbeat`. A daemon
     /// that is only cut off takes its items down by itself, so it may always miss a few heartbeats.
     #[must_use]
     pub fn guard_deadline(self, heartbeat: Time) -> Time {
-        let release_at = self.until - hook_release_margin(self.length);
-        release_at.max(heartbeat + 4 * guard_heartbeat_interval(self.length))
+        self.release_at().max(heartbeat + 4 * guard_heartbeat_interval(self.length))
     }
 
     /// Returns how long the guard's `down` may take within this lease; none if it is too late.
@@ -66,7 +96,7 @@ impl LeaseTerm {
     #[must_use]
     pub fn guard_down_timeout(self, now: Time, restart_follows: bool) -> Option<Duration> {
         let left = self.down_deadline().since(now);
-        let timeout = if restart_follows { (left / 2).max(down_budget(self.length)).min(left) } else { left };
+        let timeout = if restart_follows { (left / 2).max(self.down_budget()).min(left) } else { left };
         (!timeout.is_zero()).then_some(timeout)
     }
 }
@@ -75,7 +105,8 @@ impl LeaseTerm {
 mod tests {
     use super::*;
 
-    const TERM: LeaseTerm = LeaseTerm { until: Time::from_millis(24_000), length: Duration::from_secs(24) };
+    const TERM: LeaseTerm =
+        LeaseTerm { until: Time::from_millis(24_000), length: Duration::from_secs(24), stop: None };
 
     #[test]
     fn the_guard_of_a_hung_daemon_has_the_same_time_as_the_daemon() {
@@ -84,6 +115,15 @@ mod tests {
             assert_eq!(TERM.guard_down_timeout(killed_at, restart_follows), Some(down_budget(TERM.length)));
         }
         assert_eq!(TERM.guard_down_timeout(TERM.until, false), None);
+    }
+
+    #[test]
+    fn an_item_gets_its_whole_stop_timeout_before_the_promises_end() {
+        for stop in [1, 10, 600].map(Duration::from_secs) {
+            let term = LeaseTerm { stop: Some(stop), ..TERM };
+            assert_eq!(term.guard_down_timeout(term.guard_deadline(Time::ZERO), true), Some(stop));
+            assert!(term.down_deadline() < term.until + stop);
+        }
     }
 
     #[test]

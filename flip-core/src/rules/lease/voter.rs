@@ -47,6 +47,8 @@ pub struct LeaseVoter {
     by_holder: BTreeMap<usize, HolderPromises>,
     /// The ends of promises to servers that the config has dropped. Only time ends them.
     orphaned: BTreeMap<ItemId, Time>,
+    /// The `stop` of each promise that has one.
+    stops: BTreeMap<ItemId, Duration>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -56,6 +58,10 @@ struct LeasePromise {
     epoch: ClaimEpoch,
     /// The end without renewals; `LeaseVoter::until` includes them.
     until: Time,
+    /// How long the promise outlasts the lease, so that the holder can stop the item (R15).
+    stop: Duration,
+    /// When the claim that named `stop` was sent, by the holder's clock.
+    stop_named_at: Time,
 }
 
 /// The promises to one node as a whole.
@@ -128,6 +134,7 @@ impl LeaseVoter {
             released: BySlot::default(),
             by_holder: BTreeMap::new(),
             orphaned: BTreeMap::new(),
+            stops: BTreeMap::new(),
         }
     }
 
@@ -215,6 +222,10 @@ impl LeaseVoter {
         self.quarantined_until = end;
     }
 
+    pub(crate) const fn skips_quarantine(&self) -> bool {
+        self.skips_quarantine
+    }
+
     pub(crate) const fn skip_quarantine(&mut self, skips: bool) {
         self.skips_quarantine = skips;
     }
@@ -273,8 +284,38 @@ impl LeaseVoter {
             self.forget(at, id);
             self.by_holder.entry(to).or_default().add(epoch.digest(id), lease, now);
         }
-        self.promises[at] = Some(LeasePromise { to, epoch, until });
+        let (stop, stop_named_at) =
+            previous.filter(|_| is_repeated).map(|it| (it.stop, it.stop_named_at)).unwrap_or_default();
+        self.promises[at] = Some(LeasePromise { to, epoch, until, stop, stop_named_at });
         ClaimDecision::Granted
+    }
+
+    /// Lets a promise that was just made for `lease` last for `stop` longer, also after each
+    /// renewal (R15). `sent` orders the claims of one epoch, of which an older one may arrive last.
+    pub(crate) fn set_stop(
+        &mut self,
+        (at, id): (usize, ItemId),
+        (stop, sent): (Duration, Time),
+        lease: Duration,
+        now: Time,
+    ) {
+        let Some(promised) = &mut self.promises[at] else { return };
+        if sent > promised.stop_named_at || stop > promised.stop {
+            promised.stop = stop;
+            promised.stop_named_at = sent.max(promised.stop_named_at);
+        }
+        promised.until = promised.until.max(now + promise_duration(lease + promised.stop));
+
+        if promised.stop.is_zero() {
+            self.stops.remove(&id);
+        } else {
+            self.stops.insert(id, promised.stop);
+        }
+    }
+
+    /// Returns the longest time by which a renewal may extend a promise beyond the lease.
+    pub(crate) fn longest_stop(&self) -> Option<Duration> {
+        self.stops.values().copied().max()
     }
 
     /// Returns whether a claim arrives late: its process has released it, or has claimed the item
@@ -385,7 +426,8 @@ impl LeaseVoter {
 
     /// Returns the end of a promise, including the renewals.
     fn until(&self, promised: &LeasePromise) -> Time {
-        promised.until.max(self.by_holder.get(&promised.to).map_or(Time::ZERO, |set| set.until))
+        let renewed = self.by_holder.get(&promised.to).map_or(Time::ZERO, |set| set.until);
+        promised.until.max(renewed + promise_duration(promised.stop))
     }
 
     /// Ends the promise of an item, so that no renewal extends it.
@@ -393,6 +435,7 @@ impl LeaseVoter {
         if let Some(promised) = self.promises.take(at)
             && let Some(set) = self.by_holder.get_mut(&promised.to)
         {
+            self.stops.remove(&id);
             let share = promised.epoch.digest(id);
             set.digest = set.digest.wrapping_sub(share);
             set.recent.retain(|(recent, _)| *recent != share);

@@ -34,6 +34,7 @@ pub struct Disk {
     pub(crate) keys: Option<StoredKeys>,
     flags: Option<StoredFlags>,
     bans: Vec<u8>,
+    longest_stop: Duration,
 }
 
 /// A write of the catalog that is under way.
@@ -50,6 +51,7 @@ impl Disk {
         loaded_file: Vec::new(),
         vote: Vec::new(),
         bans: Vec::new(),
+        longest_stop: Duration::ZERO,
         address: None,
         members: Vec::new(),
         generation: None,
@@ -92,6 +94,7 @@ impl Disk {
             voter_state: self.voter.clone(),
             has_leftover_commands: false,
             bans: self.bans.clone(),
+            longest_stop: self.longest_stop,
         }
     }
 }
@@ -144,6 +147,7 @@ impl Fleet {
             StateWrite::Generation(_)
             | StateWrite::Keys(_)
             | StateWrite::Flags(_)
+            | StateWrite::LongestStop(_)
             | StateWrite::Bans(_)
             | StateWrite::LoadedFile(_)
                 if is_full => {}
@@ -155,6 +159,7 @@ impl Fleet {
             }
             StateWrite::Keys(keys) => machine.disk.keys = Some(keys),
             StateWrite::Flags(flags) => machine.disk.flags = Some(flags),
+            StateWrite::LongestStop(length) => machine.disk.longest_stop = length,
             StateWrite::Bans(bans) => machine.disk.bans = bans,
         }
     }

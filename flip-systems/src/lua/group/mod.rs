@@ -83,7 +83,8 @@ impl Groups {
         had_failures
     }
 
-    /// Makes the next `alive` of an item restart this resource and those after it; none undoes that.
+    /// Makes the next `alive` of an item restart this resource and those after it; none undoes
+    /// that.
     pub fn set_restart(&self, item: ItemId, resource: Option<&str>) {
         self.with(item, |group| group.notes.insert(RESTART_NOTE.to_owned(), resource.into()));
     }

@@ -165,6 +165,10 @@ end
 -- Starts the first resource that is new, is not running or is to be restarted, and restarts those after it.
 local function alive(group: Group)
   stop_obsolete_resources(group)
+  -- Another item may be waiting for those, and this one for that. The daemon calls `alive` again when all have stopped.
+  if flip.reason == "removed" then
+    return
+  end
 
   local resources = group.resources
   local restart = daemon.get("restart")
@@ -173,6 +177,10 @@ local function alive(group: Group)
   -- A probe may be too shallow to show the fault that `observe` has found.
   local is_repair = flip.reason == "drift"
   local first, state = 1, "running"
+  -- An operator may have stopped an earlier resource by hand, during a pause.
+  for at, resource in resources do
+    first = if resource.definition.name == restart then at else first
+  end
   while first <= #resources do
     local resource = resources[first]
     state = if resource.definition.name == restart then "failed" else settled_state(resource, not is_repair)
@@ -208,17 +216,24 @@ end
 local function down(group: Group)
   local resources = possible_resources(group)
 
-  -- Another server will take the item in any case, so a service that does not stop must at least lose its clients.
+  -- Another server will take the item in any case. So it first loses its clients, and a failure spares no resource.
+  local is_urgent = flip.reason == "lease_lost"
   local done: { [number]: boolean } = {}
   for at = #resources, 1, -1 do
-    done[at] = flip.reason == "lease_lost" and resources[at].is_address and pcall(stop, resources[at])
+    done[at] = is_urgent and resources[at].is_address and pcall(stop, resources[at])
   end
 
+  local failure = nil
   for at = #resources, 1, -1 do
-    if not done[at] then
-      stop(resources[at])
+    if not done[at] and (is_urgent or not failure) then
+      local has_stopped, why = pcall(stop, resources[at])
+      failure = failure or (if has_stopped then nil else why)
     end
   end
+  if failure then
+    error(failure, 0)
+  end
+
   daemon.set("definitions", nil)
   daemon.set("restart", nil)
 end
@@ -346,21 +361,38 @@ local function script(keys: { string }, single: (name: string, config: Settings)
   end
 
   local function validate_config(config: Settings, items: { Settings }): (boolean, string?)
+    if config.stop_timeout ~= nil then
+      return false, "`stop_timeout` belongs into the system or an item, not into `config`"
+    end
+
+    local item_of_unit: { [string]: string } = {}
     for _, item in items do
-      local is_valid, why = pcall(group_of, item.name, setmetatable(item, { __index = config }) :: any)
+      local is_valid, group = pcall(group_of, item.name, setmetatable(item, { __index = config }) :: any)
       if not is_valid then
-        return false, `item {item.name}: {why}`
+        return false, `item {item.name}: {group}`
+      end
+
+      -- Released configs of the other variants may do this, on servers that their items do not share.
+      for _, resource in if is_services then group.resources else {} do
+        local unit = resource.definition.spec.unit
+        unit = if unit and not resource.definition.spec.script then (string.gsub(unit, "%.service$", "")) else nil
+        if unit and item_of_unit[unit] then
+          return false, `item {item.name}: the unit {unit} belongs to {item_of_unit[unit]} already, and would run twice`
+        elseif unit then
+          item_of_unit[unit] = item.name
+        end
       end
     end
     return true, nil
   end
 
   local hooks: any = {
-    settings = { "group", "ip", "interface", table.unpack(keys) },
+    settings = { "group", "ip", "interface", "stop_timeout", table.unpack(keys) },
     runs_services = true,
     runs_groups = true,
     gets_addresses = is_services,
     observe_interval = 10000,
+    preflight_interval = if is_services then 60000 else nil,
     alive = hook(alive),
     down = hook(down),
     observe = hook(observe),

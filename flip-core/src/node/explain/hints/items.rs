@@ -53,6 +53,23 @@ impl Observer<'_> {
         hints.take(MAX_UNHELD_HINTS).collect()
     }
 
+    pub(super) fn former_definition_hint(&self) -> Option<OperatorHint> {
+        let (cx, former) = (&self.base.cx, &self.items.former);
+        let (waiting, (id, awaited)) =
+            former.waiting().find_map(|id| cx.find_item(id).zip(former.awaited_by(id)))?;
+        let (name, old, server) =
+            (&cx.config.item_at(waiting).name, &awaited.name, cx.server_name(awaited.server?));
+
+        let hint = OperatorHint::new(format!(
+            "{name} waits until {old} has stopped on {server}, because the edit may have given it a part of {old}"
+        ));
+        if self.base.gossip.unclean_on(cx, id).is_none() {
+            return Some(hint);
+        }
+        let is_stopped = StepPrecondition::Wish(format!("once you have stopped {old} there"));
+        Some(hint.run(is_stopped, Command::ConfirmReleased { item: old.clone() }))
+    }
+
     pub(super) fn stopped_items_hint(&self) -> Option<OperatorHint> {
         let names = self.items_in_mode(ItemMode::Stopped);
         let command = format!("flip item start {}", shell_operand(names.first()?));

@@ -1,6 +1,9 @@
 //! Limits the `down` hook of an item that needs a lease (rule R10). The hook gets its whole timeout,
 //! unless another server could start the item meanwhile. Then it has to fail in time, because that
 //! makes the item unclean, which keeps the others away.
+//!
+//! A hook of an item with a `stop_timeout` (R15) is cancelled as soon as the renewals have failed.
+//! It then runs again with the time that is left, so that its script can stop the item by force.
 
 use std::time::Duration;
 
@@ -11,7 +14,6 @@ use crate::interface::Effect;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::rules::lease::LeaseTerm;
 
 #[derive(Clone, Copy, Debug, Hash)]
 pub(crate) enum DownLimit {
@@ -23,13 +25,23 @@ pub(crate) enum DownLimit {
 }
 
 impl Items {
+    /// Returns the rest of an item's `stop_timeout`, if it runs because the lease is lost.
+    pub(super) fn stop_time_left(base: &LowerLayers, at: ItemRef) -> Option<Duration> {
+        let (term, now) = (base.leases.last_term_with_stop(&base.cx, at)?, base.cx.now);
+        let is_running = !base.leases.lease_allows_holding(&base.cx, at, now) && now < term.down_deadline();
+        term.stop.filter(|_| is_running).map(|stop| stop.min(term.down_deadline().since(now)))
+    }
+
     /// Chooses the limit of a `down` hook that is about to start, and returns its timeout.
     pub(super) fn limit_new_down_hook(&mut self, base: &mut LowerLayers, at: ItemRef) -> Duration {
         let timeout = base.cx.config.hook_timeout(at.system);
-        if !base.needs_lease(at)
-            || base.cx.released_by_kernel(at)
-            || self.table.local_state(at) == ItemState::Unclean
-        {
+        let is_unclean = self.table.local_state(at) == ItemState::Unclean;
+        let is_unlimited = is_unclean
+            && base
+                .leases
+                .last_term_with_stop(&base.cx, at)
+                .is_none_or(|term| term.release_at() <= base.cx.now);
+        if !base.needs_lease(at) || base.cx.released_by_kernel(at) || is_unlimited {
             return timeout;
         }
 
@@ -55,7 +67,10 @@ impl Items {
 
         let now = base.cx.now;
         let deadline = match limit {
-            DownLimit::Lease => base.leases.lease_term(&base.cx, at).map(LeaseTerm::down_deadline),
+            DownLimit::Lease => base
+                .leases
+                .lease_term(&base.cx, at)
+                .map(|term| if term.stop.is_some() { term.release_at() } else { term.down_deadline() }),
             DownLimit::Stray { until } => match base.gossip.other_holder(&base.cx, &base.members, at) {
                 Some(_) => Some(now + base.leases.down_hook_timeout(now)),
                 None => Some(until),

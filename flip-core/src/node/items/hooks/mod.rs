@@ -90,9 +90,10 @@ impl Items {
             base.leases.record_hook_lifetime(&mut base.cx, at, lifetime);
         }
 
-        let timeout = match action {
-            HookAction::Down => self.limit_new_down_hook(base, at),
-            HookAction::Alive | HookAction::Announce => base.cx.config.hook_timeout(at.system),
+        let (timeout, why) = match (action, Self::stop_time_left(base, at)) {
+            (HookAction::Down, Some(left)) => (left, Reason::LeaseLost),
+            (HookAction::Down, None) => (self.limit_new_down_hook(base, at), why),
+            (HookAction::Alive | HookAction::Announce, _) => (base.cx.config.hook_timeout(at.system), why),
         };
         let id = self.table.hooks.start(at, action);
         self.table.queue.hook_started(at.system, action);
@@ -207,7 +208,9 @@ impl Items {
         *count += 1;
         let failures = *count;
 
-        let retry_in = self.retry_backoff(base, failures);
+        // A stop that races with the next server cannot afford a longer pause.
+        let is_urgent = action == HookAction::Down && Self::stop_time_left(base, at).is_some();
+        let retry_in = self.retry_backoff(base, if is_urgent { 1 } else { failures });
         base.cx.event(Event::HookFailed { item: at, action, error, failures, retry_in });
 
         let fall = self.fitness.max_failures(base, at);

@@ -15,6 +15,9 @@ use crate::node::items::base::LowerLayers;
 pub(crate) enum Restart {
     /// Only `alive` runs, and the item keeps its lease. The script knows what to stop first.
     InPlace,
+    /// `alive` only stops the resources that the group has lost, because another item may wait for
+    /// that. [`Self::InPlace`] follows.
+    StopObsolete,
     /// `down` runs, and the item then comes back as after any release.
     Whole,
 }
@@ -58,7 +61,8 @@ impl Items {
     /// Follows a change of the config, in which these items were redefined in place.
     pub(crate) fn on_redefined(&mut self, base: &mut LowerLayers, redefined: &[ItemId]) {
         for at in redefined.iter().filter_map(|id| base.cx.find_item(*id)) {
-            self.schedule_restart(at, Restart::InPlace);
+            let has_to_wait = self.former.awaited_by(base.cx.item_id(at)).is_some();
+            self.schedule_restart(at, if has_to_wait { Restart::StopObsolete } else { Restart::InPlace });
         }
         self.lift_bans_of_changed_items(base);
     }
@@ -77,10 +81,15 @@ impl Items {
 
         // A changed address is missing, which is no drift.
         self.table.item_mut(at).holding.missing = false;
-        let action = match restart {
-            Restart::InPlace => HookAction::Alive,
-            Restart::Whole => HookAction::Down,
-        };
-        self.start_transition(base, at, action, Reason::Redefined);
+        match restart {
+            // The end of the wait schedules the next step.
+            Restart::InPlace if self.former.awaited_by(base.cx.item_id(at)).is_some() => {}
+            Restart::InPlace => self.start_transition(base, at, HookAction::Alive, Reason::Redefined),
+            Restart::StopObsolete => {
+                self.start_transition(base, at, HookAction::Alive, Reason::Removed);
+                self.schedule_restart(at, Restart::InPlace);
+            }
+            Restart::Whole => self.start_transition(base, at, HookAction::Down, Reason::Redefined),
+        }
     }
 }

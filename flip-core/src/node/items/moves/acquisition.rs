@@ -53,6 +53,8 @@ pub(crate) enum AcquireBlocker {
     MissingFlags(usize),
     /// The server may still have an address of the item, under the lease of a former config.
     FormerLease(usize),
+    /// Another item may still run as it was defined before an edit (`former_definitions.rs`).
+    FormerDefinition,
     /// Another host may answer ARP or NDP probes for the item.
     Probe(ProbeDecision),
     /// The item is about to get its first home.
@@ -84,6 +86,10 @@ impl Items {
         let is_retry = self.table.local_state(at) == ItemState::Acquiring;
         if !is_retry && self.assignment.waits_for_other_version(at.system) {
             return Some(AcquireBlocker::OtherVersion);
+        }
+
+        if !is_retry && self.former.awaited_by(base.cx.item_id(at)).is_some() {
+            return Some(AcquireBlocker::FormerDefinition);
         }
 
         // Right after a partition, a `keep` item may have a holder on each side.
@@ -270,7 +276,9 @@ impl Items {
             AcquireBlocker::FirstHome { deadline } => {
                 base.cx.timers.set_earlier(NodeTimer::FirstHome, deadline)
             }
-            AcquireBlocker::OtherVersion => self.cancel_acquisition(base, at),
+            AcquireBlocker::OtherVersion | AcquireBlocker::FormerDefinition => {
+                self.cancel_acquisition(base, at)
+            }
             AcquireBlocker::Lease => base.leases.request_lease(&mut base.cx, at),
         }
     }

@@ -6,6 +6,7 @@
 pub(crate) mod acquisition;
 mod better_server;
 pub(super) mod duplicate_holders;
+pub(crate) mod former_definitions;
 pub(crate) mod handover;
 pub(super) mod handover_requests;
 pub(super) mod holder_probe;

@@ -18,7 +18,7 @@
 //! config, which may never take the item. Such an item is *stranded*, and a server with this node's
 //! config *inherits* it (`config_skew.rs`).
 
-use crate::base::event::ItemState;
+use crate::base::event::{ItemState, Reason};
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::config::OnExit;
@@ -105,6 +105,7 @@ impl Items {
 
         match state {
             _ if is_assigned_here => ItemDemand::Here,
+            ItemState::Active if self.outlasts_verdict(base, at) => ItemDemand::Here,
             // This node has begun to take the stranded item, and goes on with that.
             ItemState::Acquiring if is_stranded => ItemDemand::Here,
             // `may_inherit` is false just after a config change with many servers or items, when
@@ -115,6 +116,23 @@ impl Items {
                 ItemDemand::Stranded
             }
             _ => ItemDemand::Elsewhere,
+        }
+    }
+
+    /// Returns whether a service stays although this server was declared down, because it was back
+    /// before its lease ended. A move would be a longer outage than that was. No other server gets
+    /// the lease meanwhile, and placement gives the service back after the hold-down.
+    fn outlasts_verdict(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        let LowerLayers { cx, members, .. } = base;
+        let (item, me) = (cx.config.item_at(at), cx.config.me);
+        if item.stop_timeout.is_none() {
+            return false;
+        }
+
+        match self.reason_to_leave(base, at, cx.hash_of(me)) {
+            Reason::Failover => true,
+            Reason::Failback => item.stay == Some(me) && members.hold_down_end(cx, me, cx.now) > cx.now,
+            _ => false,
         }
     }
 

@@ -30,7 +30,7 @@ fn a_stopped_item_runs_nowhere_until_it_is_started_even_after_a_power_cut() {
     cluster.run(30 * SECOND);
     assert_eq!(cluster.effects.hooks, []);
     assert!(summary(&cluster, 2).starts_with("healthy;"));
-    assert!(cluster.hints(2).contains(&"x is stopped until `flip item start x`".to_owned()));
+    assert_eq!(cluster.hints(2), ["x is stopped until `flip item start x`"]);
 
     for action in [Pause, Resume] {
         assert_eq!(

@@ -1,0 +1,201 @@
+//! The time that an item has to stop when its lease is lost (`stop_timeout`, rule R15).
+//!
+//! A claim names that time, and each voter keeps its promise that much longer than the lease. A
+//! release ends the promise as usual, so only the successor of a silent holder waits.
+//!
+//! - A *voter* that has forgotten such promises refuses the item for that much longer than its
+//!   quarantine, but not to a server that holds it already.
+//! - A *holder* whose config changes the time claims the item again. It relies on a longer time only
+//!   when its lease comes from those new claims.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::base::id::ItemRef;
+use crate::base::time::{Time, millis};
+use crate::config::{ItemProperty, Model, bounds};
+use crate::interface::StateWrite;
+use crate::node::channel::ctx::{Ctx, NodeTimer};
+use crate::node::leases::addresses::ItemClaim;
+use crate::node::leases::{NodeLeases, PendingClaim};
+use crate::rules::lease::{LeaseTerm, LongestPromise, promise_duration, quarantine_duration};
+use crate::wire::voters::StopTerms;
+
+pub(super) struct StopTimes {
+    /// By position, the times of this node's claims. A claim that has never had one has no entry.
+    claimed: BTreeMap<usize, ClaimedStop>,
+    /// The longest lease with its time to stop that this voter may have promised.
+    longest_promise: LongestPromise,
+    /// When the promises with such a time end that this voter has forgotten.
+    forgotten_until: Time,
+    longest_in_config: Duration,
+}
+
+#[derive(Clone, Copy, Default)]
+struct ClaimedStop {
+    /// The time that claims name now.
+    named: Option<Duration>,
+    /// The time for a lease that ends by `changed_until`, and may come from earlier claims.
+    before: Option<Duration>,
+    changed_until: Time,
+}
+
+impl StopTimes {
+    pub(super) fn new(config: &Model, now: Time) -> Self {
+        Self {
+            claimed: BTreeMap::new(),
+            longest_promise: LongestPromise::new(Duration::ZERO, now),
+            forgotten_until: Time::ZERO,
+            longest_in_config: config.longest_stop_timeout(),
+        }
+    }
+
+    /// Returns the time on which a lease that ends at `until` can rely.
+    pub(super) fn of_lease(&self, position: usize, until: Time) -> Option<Duration> {
+        let claimed = self.claimed.get(&position)?;
+        if until > claimed.changed_until { claimed.named } else { claimed.before.min(claimed.named) }
+    }
+
+    pub(super) fn on_claim_begun(&mut self, cx: &Ctx, position: usize) {
+        if let named @ Some(_) = wanted_stop(cx, position) {
+            self.claimed.insert(position, ClaimedStop { named, ..ClaimedStop::default() });
+        }
+    }
+
+    pub(super) fn on_claim_ended(&mut self, position: usize) {
+        self.claimed.remove(&position);
+    }
+
+    /// Returns the longest lease with its time to stop that this voter may have promised.
+    pub(super) const fn longest_promised(&self) -> Duration {
+        self.longest_promise.lease()
+    }
+
+    pub(super) fn promises_end(&self) -> Time {
+        if self.longest_promised().is_zero() { Time::ZERO } else { self.longest_promise.end() }
+    }
+
+    /// Records that the present promises bind no voter from now on.
+    pub(super) fn forget_promises(&mut self, now: Time) {
+        if !self.longest_promised().is_zero() {
+            self.forgotten_until =
+                self.forgotten_until.max(now + quarantine_duration(self.longest_promised()));
+        }
+    }
+}
+
+/// The claims of release 0.1.0 cannot name a time, so there is none without a voter set.
+fn wanted_stop(cx: &Ctx, position: usize) -> Option<Duration> {
+    cx.voting.set().and(cx.config.item_at(cx.item_index.item(position)).stop_timeout)
+}
+
+impl StopTerms {
+    pub(super) fn timeout(self) -> Duration {
+        Duration::from_millis(u64::from(self.timeout_ms).min(*bounds::STOP_TIMEOUT.end()))
+    }
+}
+
+/// The holder's side.
+impl NodeLeases {
+    pub(super) fn stop_terms(&self, cx: &Ctx, position: usize) -> Option<StopTerms> {
+        let timeout = self.stops.claimed.get(&position)?.named?;
+        let deadline = self.lease_deadline(cx, cx.item_index.item(position));
+        let timeout_ms = u32::try_from(millis(timeout)).unwrap_or(u32::MAX);
+        Some(StopTerms { timeout_ms, is_held: deadline > Some(cx.now) })
+    }
+
+    /// Returns the last lease of a claimed item that has a time to stop, even if it has ended.
+    pub(crate) fn last_term_with_stop(&self, cx: &Ctx, at: ItemRef) -> Option<LeaseTerm> {
+        let position = cx.item_index.at(at);
+        self.stops.claimed.get(&position)?;
+        let until = self.holder.deadline(position)?;
+        let stop = Some(self.stops.of_lease(position, until)?);
+        Some(LeaseTerm { until, length: self.holder.length(cx.now), stop })
+    }
+
+    /// Follows a change of the config or of the voters.
+    pub(crate) fn update_stop_times(&mut self, cx: &mut Ctx) {
+        self.stops.longest_in_config = cx.config.longest_stop_timeout();
+
+        let timed = cx.config.items_with(ItemProperty::TimedStop).map(|at| cx.item_index.at(at));
+        let mut changed: Vec<_> = timed.chain(self.stops.claimed.keys().copied()).collect();
+        changed.retain(|position| {
+            let named = self.stops.claimed.get(position).and_then(|claimed| claimed.named);
+            self.is_claimed(*position) && named != wanted_stop(cx, *position)
+        });
+        if changed.is_empty() {
+            return;
+        }
+
+        self.claim_all_again(cx);
+        changed.sort_unstable();
+        changed.dedup();
+        for position in changed {
+            let changed_until = self.holder.deadline(position).unwrap_or_default();
+            let before = self.stops.of_lease(position, changed_until);
+            self.stops
+                .claimed
+                .insert(position, ClaimedStop { named: wanted_stop(cx, position), before, changed_until });
+        }
+    }
+
+    /// Lets the leases last until their present deadlines, and beyond that only by new grants. A
+    /// renewal cannot do that for single items, because it extends all promises of a voter.
+    fn claim_all_again(&mut self, cx: &mut Ctx) {
+        self.detach_all();
+        self.holder.keep_deadlines();
+        for voter in cx.lease_granters() {
+            self.holder.forget_grants(voter);
+        }
+        // A claim with the former time may have left at this very moment.
+        self.grants_count_from = cx.now + Duration::from_nanos(1);
+
+        for position in self.holder.claimed() {
+            self.pending_claims.insert(position, PendingClaim::new(self.grants_count_from));
+        }
+        cx.timers.set_earlier(NodeTimer::Lease, self.grants_count_from);
+    }
+}
+
+/// The voter's side.
+impl NodeLeases {
+    /// Restores the last [`StateWrite::LongestStop`].
+    pub(crate) fn set_longest_stop(&mut self, cx: &Ctx, length: Duration) {
+        self.stops.longest_promise = LongestPromise::new(length, cx.now);
+        self.stops.forget_promises(cx.now);
+    }
+
+    /// Stores how long this voter's promises for `lease` may last with their time to stop.
+    pub(super) fn persist_longest_stop(&mut self, cx: &mut Ctx, lease: Duration) {
+        let length = self.voter.longest_stop().map(|stop| lease + stop).unwrap_or_default();
+        if (length, self.stops.longest_promised()) != Default::default()
+            && let Some(longest) = self.stops.longest_promise.promise(length, cx.now)
+        {
+            cx.emit(StateWrite::LongestStop(longest));
+        }
+    }
+
+    /// Returns when the promises of this server's earlier runs have ended, with their time to stop.
+    pub(crate) fn forgotten_promises_end(&self) -> Time {
+        // The disk may be lost, or older than the config.
+        let by_config = self.quarantine_end() + promise_duration(self.stops.longest_in_config);
+        by_config.max(self.stops.forgotten_until)
+    }
+
+    /// Returns for how long a holder that this voter has forgotten may still be stopping an item.
+    pub(super) fn forgotten_holder_wait(&self, cx: &Ctx, claim: &ItemClaim) -> Duration {
+        let Some(terms) = claim.stop.filter(|terms| !terms.is_held) else { return Duration::ZERO };
+        if self.voter.skips_quarantine()
+            || self.voter.promised_to(claim.position, cx.now) == Some(claim.claimant)
+        {
+            return Duration::ZERO;
+        }
+
+        let own = cx.config.item_at(cx.item_index.item(claim.position)).stop_timeout.unwrap_or_default();
+        let by_config = self.first_grant_at() + promise_duration(terms.timeout().max(own));
+        by_config.max(self.stops.forgotten_until).since(cx.now)
+    }
+}

@@ -18,8 +18,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
-use flip_core::config::{Config, Item};
-use flip_core::config::{ConfigProblem, EDITION, IsolationPolicy, Severity, edition_changes};
+use flip_core::config::{Config, ConfigProblem, EDITION, IsolationPolicy, Item, Severity, edition_changes};
 use flip_core::internal::lease::down_budget;
 use flip_core::placement::overloaded_server;
 use flip_core::time::format_duration;

@@ -160,6 +160,23 @@ fn drain_needs_confirmation_and_undrain_does_not() {
     assert_eq!(model.handle_key(KeyCode::Char('d')), KeyEffect::Send(TopRequest::Undrain("b".to_owned())));
 }
 
+#[test]
+fn a_stop_needs_confirmation_and_the_same_key_starts_the_item_again() {
+    let request = |action| KeyEffect::Send(TopRequest::Item { action, item: "items/mail".to_owned() });
+    let mut model = model();
+    model.handle_key(KeyCode::Tab);
+    model.handle_key(KeyCode::Down);
+
+    assert_eq!(model.handle_key(KeyCode::Char('p')), request("pause"));
+    for (key, action) in [('R', "restart"), ('s', "stop")] {
+        assert_eq!(model.handle_key(KeyCode::Char(key)), KeyEffect::Nothing);
+        assert_eq!(model.handle_key(KeyCode::Char('y')), request(action));
+    }
+
+    model.modes.modes.insert("items/mail".to_owned(), flip_core::config::ItemMode::Stopped);
+    assert_eq!(model.handle_key(KeyCode::Char('s')), request("start"));
+}
+
 fn ask_why(system: &str, item: &str) -> KeyEffect {
     KeyEffect::Send(TopRequest::Why { system: system.to_owned(), item: item.to_owned() })
 }

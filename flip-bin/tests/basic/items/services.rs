@@ -190,3 +190,27 @@ fn check_finds_the_mistakes_in_a_group() {
     host.write("cluster.json", &host.read("cluster.json").replace(r#""isolated":"drop","#, ""));
     assert!(host.flip(&["check"]).unwrap_err().contains("briefly active on two servers"));
 }
+
+#[test]
+fn check_finds_the_mistakes_in_services() {
+    let host = Host::with_group();
+    for (data, expected) in [
+        (json!(["web", { "name": "shop", "group": [{ "unit": "web.service" }] }]), "would run twice"),
+        (json!([{ "name": "x", "group": [{ "start": "true" }] }]), "`stop` must be a line for a shell"),
+        (json!([{ "name": "x", "stop_timeout": "1h" }]), "stop_timeout"),
+        (
+            json!([{ "name": "x", "ip": "192.0.2.8", "group": [{ "ip": "192.0.2.7" }, { "unit": "x" }] }]),
+            "follow",
+        ),
+    ] {
+        let servers = json!({ "a": { "ip": "127.0.0.1", "systems": ["services"] } });
+        let cluster = json!({ "system": { "services": { "data": data } } });
+        host.write(
+            "cluster.json",
+            &json!({ "edition": 2028, "id": "a", "servers": servers, "cluster": cluster }).to_string(),
+        );
+
+        let error = host.flip(&["check"]).unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+}

@@ -62,6 +62,11 @@ fn a_mount_in_the_sandbox_fails_and_names_the_unit() {
     );
     machine.type_in("flip hook run db alive disk && ! mountpoint /srv && systemctl restart flip").unwrap();
     wait(&machine, "flip status | grep '/srv is mounted only in the sandbox'");
+
+    machine.type_in("systemctl stop flip; mount -t tmpfs disk /srv; systemctl start flip").unwrap();
+    wait(&machine, "flip retry disk; flip holds disk");
+    machine.type_in("flip item remove db disk --allow-unserved").unwrap();
+    wait(&machine, "journalctl -u flip | grep '/srv is unmounted only in the sandbox'");
 }
 
 #[test]

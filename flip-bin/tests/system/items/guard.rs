@@ -118,6 +118,21 @@ fn a_daemon_that_hangs_is_killed_with_its_running_hook() {
 
 #[test]
 #[ignore = "system"]
+fn a_stop_that_is_longer_than_the_lease_ends_before_the_next_start_with_a_stop_timeout() {
+    for signal in [Signal::KILL, Signal::STOP] {
+        let mut cluster = Cluster::start(&json!({ "stop_timeout": "8s" }), &[("delay-down-a", "5")]);
+        cluster.calls_until_on("a");
+        let lease = cluster.local.state_dir().join("a/guard.lease");
+        cluster.wait_until("it has a lease", || lease.metadata().is_ok_and(|file| file.len() > 0));
+
+        cluster.local.signal(0, signal).unwrap();
+        assert_eq!(cluster.calls_until_on("b"), "alive a, down a, alive b, ", "{signal:?}");
+        assert_eq!(cluster.local.wait(0).unwrap().code(), None);
+    }
+}
+
+#[test]
+#[ignore = "system"]
 fn an_item_of_programs_is_guarded_from_when_it_becomes_drop() {
     let program = json!(["/bin/sh", "-c", r#"sh $(echo "$1" | cut -d'"' -f4) $FLIP_ACTION $FLIP_NODE"#]);
     let mut cluster = Cluster::start(&json!({ "alive": program, "down": program, "isolated": "keep" }), &[]);

@@ -5,8 +5,8 @@
 //!
 //! - A *voter* that has forgotten such promises refuses the item for that much longer than its
 //!   quarantine, but not to a server that holds it already.
-//! - A *holder* whose config changes the time claims the item again. It relies on a longer time only
-//!   when its lease comes from those new claims.
+//! - A *holder* whose config changes the time claims the item again. It relies on a longer time
+//!   only when its lease comes from those new claims.
 
 #[cfg(test)]
 mod tests;
@@ -111,7 +111,9 @@ impl NodeLeases {
     pub(crate) fn last_term_with_stop(&self, cx: &Ctx, at: ItemRef) -> Option<LeaseTerm> {
         let position = cx.item_index.at(at);
         self.stops.claimed.get(&position)?;
-        let until = self.holder.deadline(position)?;
+        // After a gap, further grants do not revive the lease.
+        let held_until = self.held_until(position)?;
+        let until = if cx.now < held_until { self.holder.deadline(position)? } else { held_until };
         let stop = Some(self.stops.of_lease(position, until)?);
         Some(LeaseTerm { until, length: self.holder.length(cx.now), stop })
     }

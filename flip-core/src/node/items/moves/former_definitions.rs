@@ -1,6 +1,6 @@
 //! Stops come before starts (rule R16). An edit can give a service to another item: by a new name,
-//! or by moving a resource. Leases go by name, and flip does not know what a script runs. So an item
-//! of a script that an edit has added or changed waits for each `drop` item that has lost its
+//! or by moving a resource. Leases go by name, and flip does not know what a script runs. So an
+//! item of a script that an edit has added or changed waits for each `drop` item that has lost its
 //! definition, until that no longer runs anywhere.
 
 #[cfg(test)]
@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef};
+use crate::base::limits::PER_ITEM_CLEANUP_DELAY;
+use crate::base::scale::pause_for;
 use crate::base::time::Time;
 use crate::config::{IsolationPolicy, Model, ModelItem, ModelSystem, ReleaseMechanism};
 use crate::node::channel::ctx::NodeTimer;
@@ -91,7 +93,8 @@ impl FormerDefinitions {
             script_systems(new).filter(is_new).flat_map(|system| system.items.iter().map(|item| item.id)),
         );
         for id in changed {
-            // An item that comes back under its name runs again, so its mere presence means nothing.
+            // An item that comes back under its name runs again, so its mere presence means
+            // nothing.
             self.stopping.entry(id).and_modify(|former| former.is_removed = false);
             self.waiting.insert(id);
         }
@@ -132,7 +135,8 @@ impl Items {
 
             let is_reported_active = |server| published_state(base, server, *id) == Some(ItemState::Active);
             former.server.is_some()
-                || (now < former.seen_at + REPORT_DELAY && base.cx.others().any(is_reported_active))
+                || (now < former.seen_at + REPORT_DELAY
+                    && base.gossip.other_reporters(&base.cx, *id).any(is_reported_active))
         });
         self.former.stopping = stopping;
 
@@ -144,7 +148,10 @@ impl Items {
         if self.former.stopping.is_empty() {
             self.former.waiting.clear();
         } else {
-            base.cx.timers.set(NodeTimer::FormerDefinitions, now + POLL_INTERVAL);
+            base.cx.timers.set(
+                NodeTimer::FormerDefinitions,
+                now + POLL_INTERVAL + pause_for(count, PER_ITEM_CLEANUP_DELAY),
+            );
         }
     }
 
@@ -161,7 +168,7 @@ impl Items {
             }
         }
 
-        cx.others().find(|server| {
+        gossip.other_reporters(cx, id).find(|server| {
             let record = members.view.get(*server);
             let state = published_state(base, *server, id);
             let has_this_config = members.is_config_known(*server) && !members.has_other_config(*server);

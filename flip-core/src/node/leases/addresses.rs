@@ -143,7 +143,7 @@ impl NodeLeases {
         let decision = self.voter.claim((position, id), claimant, epoch, lease, cx.now);
         if decision == ClaimDecision::Granted {
             self.voter.set_stop(
-                (position, id),
+                position,
                 (stop.map(StopTerms::timeout).unwrap_or_default(), sent),
                 lease,
                 cx.now,

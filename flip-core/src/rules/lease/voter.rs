@@ -47,8 +47,16 @@ pub struct LeaseVoter {
     by_holder: BTreeMap<usize, HolderPromises>,
     /// The ends of promises to servers that the config has dropped. Only time ends them.
     orphaned: BTreeMap<ItemId, Time>,
-    /// The `stop` of each promise that has one.
-    stops: BTreeMap<ItemId, Duration>,
+    /// The times to stop of the few promises that have one, by their claims.
+    stops: BTreeMap<ClaimEpoch, PromisedStop>,
+}
+
+/// How long a promise outlasts the lease, so that the holder can stop the item (R15).
+#[derive(Clone, Copy, Debug, Default)]
+struct PromisedStop {
+    length: Duration,
+    /// When the claim that named it was sent, by the holder's clock.
+    named_at: Time,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -58,10 +66,6 @@ struct LeasePromise {
     epoch: ClaimEpoch,
     /// The end without renewals; `LeaseVoter::until` includes them.
     until: Time,
-    /// How long the promise outlasts the lease, so that the holder can stop the item (R15).
-    stop: Duration,
-    /// When the claim that named `stop` was sent, by the holder's clock.
-    stop_named_at: Time,
 }
 
 /// The promises to one node as a whole.
@@ -284,9 +288,7 @@ impl LeaseVoter {
             self.forget(at, id);
             self.by_holder.entry(to).or_default().add(epoch.digest(id), lease, now);
         }
-        let (stop, stop_named_at) =
-            previous.filter(|_| is_repeated).map(|it| (it.stop, it.stop_named_at)).unwrap_or_default();
-        self.promises[at] = Some(LeasePromise { to, epoch, until, stop, stop_named_at });
+        self.promises[at] = Some(LeasePromise { to, epoch, until });
         ClaimDecision::Granted
     }
 
@@ -294,28 +296,26 @@ impl LeaseVoter {
     /// renewal (R15). `sent` orders the claims of one epoch, of which an older one may arrive last.
     pub(crate) fn set_stop(
         &mut self,
-        (at, id): (usize, ItemId),
-        (stop, sent): (Duration, Time),
+        at: usize,
+        (length, sent): (Duration, Time),
         lease: Duration,
         now: Time,
     ) {
         let Some(promised) = &mut self.promises[at] else { return };
-        if sent > promised.stop_named_at || stop > promised.stop {
-            promised.stop = stop;
-            promised.stop_named_at = sent.max(promised.stop_named_at);
+        if length.is_zero() && !self.stops.contains_key(&promised.epoch) {
+            return;
         }
-        promised.until = promised.until.max(now + promise_duration(lease + promised.stop));
 
-        if promised.stop.is_zero() {
-            self.stops.remove(&id);
-        } else {
-            self.stops.insert(id, promised.stop);
+        let stop = self.stops.entry(promised.epoch).or_default();
+        if sent > stop.named_at || length > stop.length {
+            *stop = PromisedStop { length, named_at: sent.max(stop.named_at) };
         }
+        promised.until = promised.until.max(now + promise_duration(lease + stop.length));
     }
 
     /// Returns the longest time by which a renewal may extend a promise beyond the lease.
     pub(crate) fn longest_stop(&self) -> Option<Duration> {
-        self.stops.values().copied().max()
+        self.stops.values().map(|stop| stop.length).filter(|length| !length.is_zero()).max()
     }
 
     /// Returns whether a claim arrives late: its process has released it, or has claimed the item
@@ -427,7 +427,9 @@ impl LeaseVoter {
     /// Returns the end of a promise, including the renewals.
     fn until(&self, promised: &LeasePromise) -> Time {
         let renewed = self.by_holder.get(&promised.to).map_or(Time::ZERO, |set| set.until);
-        promised.until.max(renewed + promise_duration(promised.stop))
+        let stop =
+            self.stops.get(&promised.epoch).map_or(Duration::ZERO, |stop| promise_duration(stop.length));
+        promised.until.max(renewed + stop)
     }
 
     /// Ends the promise of an item, so that no renewal extends it.
@@ -435,7 +437,7 @@ impl LeaseVoter {
         if let Some(promised) = self.promises.take(at)
             && let Some(set) = self.by_holder.get_mut(&promised.to)
         {
-            self.stops.remove(&id);
+            self.stops.remove(&promised.epoch);
             let share = promised.epoch.digest(id);
             set.digest = set.digest.wrapping_sub(share);
             set.recent.retain(|(recent, _)| *recent != share);

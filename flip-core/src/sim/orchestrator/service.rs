@@ -125,10 +125,8 @@ impl Orchestrator {
             return;
         };
 
-        // A member of a second cluster does not answer this one.
         let is_subject = |machine: &Machine| {
-            (&machine.name, machine.founding()) == (id, machines[at].founding())
-                && machine.node.as_ref().is_some_and(|node| node.generation() == generation)
+            machine.name == *id && machine.node.as_ref().is_some_and(|node| node.generation() == generation)
         };
         let is_undisturbed =
             self.replicas.iter().all(|at| now.since(machines[*at].node_since) > VERDICT_DELAY)

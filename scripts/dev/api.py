@@ -24,7 +24,7 @@ import re
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -255,8 +255,9 @@ class Crates:
         return [Item(item.crate, number) for number in numbers], complete
 
     def parts(self, item: Item) -> Iterator[Item]:
-        """Yields the variants and fields of a type, the types of these, and its `Deref` target."""
+        """Yields the variants and fields of a type, the types of these, its defaults, and its `Deref` target."""
         kind, inner = self.inner(item)
+        yield from self.mentioned(item.crate, list(self.defaults(item).values()))
         if kind in ("struct_field", "type_alias", "assoc_type"):
             yield from self.mentioned(item.crate, inner)
         elif kind == "enum":
@@ -665,6 +666,20 @@ def promised(released: Api, present: Api) -> Api:
         pathless -= handed_out
 
 
+def growing(entries: Collection[Entry]) -> set[str]:
+    """Returns the types that may grow: those marked so, and the types of their fields.
+
+    The record of f5c25d62 lacks the mark on types that are reached through a generic's default.
+    """
+    paths = {entry.path for entry in entries if entry.kind == "may-grow"}
+    while True:
+        fields = [entry for entry in entries if entry.kind == "field" and entry.path.rpartition("::")[0] in paths]
+        reached = {path for field in fields for path in PATH.findall(field.detail)}
+        if reached <= paths:
+            return paths
+        paths |= reached
+
+
 def breaks(released: Api, present: Api) -> list[str]:
     """Returns each change that may keep a program of the release from compiling."""
     names = present_names(present)
@@ -673,7 +688,7 @@ def breaks(released: Api, present: Api) -> list[str]:
     details: dict[tuple[str, str], list[str]] = {}
     for entry in new:
         details.setdefault((entry.kind, entry.path), []).append(entry.detail)
-    had = {(entry.kind, entry.path) for entry in old}
+    had = {(entry.kind, entry.path) for entry in old} | {("may-grow", path) for path in growing(old)}
     items = {entry.path for entry in new}
 
     def is_closed(path: str) -> bool:

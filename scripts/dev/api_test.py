@@ -168,6 +168,8 @@ class Comparison(unittest.TestCase):
         self.assertEqual(
             self.breaks({"Voter": "Voter, Arbiter", "role: Role": "role: Role, pub port: u16, id: u8"}), []
         )
+        generic = {"Config { pub server: Server }": "Config<S = Server> { pub server: S }"}
+        self.assertEqual(self.breaks(generic | {"role: Role": "role: Role, pub port: u16"}), [])
         self.assertEqual(self.breaks({"Voter": "Arbiter"}), ["removed: variant config::Role::Voter"])
 
     def test_items_may_move_and_be_renamed_if_their_old_paths_stay(self) -> None:

@@ -155,6 +155,7 @@ purpose() {
         docker-compose) echo "Docker Compose, to check the example; it needs no engine" ;;
         groff) echo "groff, to check the manual page" ;;
         ansible-playbook) echo "Ansible, to run the role of the examples" ;;
+        qemu-system-x86_64 | busybox | cpio) echo "$1, to let a virtual machine's watchdog reset it" ;;
         tmux) echo "tmux, to try the terminal view" ;;
         */systemd) echo "systemd, to try the packages under it" ;;
         */ocf/*) echo "Pacemaker's resource agents, to run them" ;;
@@ -228,6 +229,20 @@ need_service() {
     if command -v systemctl >/dev/null; then
         as_root systemctl disable --quiet --now "$3.service" || say "cannot stop $3.service"
     fi
+}
+
+# Unpacks Debian's kernel for the tests with a virtual machine, and names its folder in FLIP_VM_KERNEL.
+need_vm_kernel() {
+    need_package qemu-system-x86_64 qemu-system-x86 seabios && need_package busybox busybox-static &&
+        need_package cpio cpio || return 1
+
+    FLIP_VM_KERNEL=$(realpath --canonicalize-missing "$(target_dir)/vm-kernel")
+    export FLIP_VM_KERNEL
+    [[ ! -d $FLIP_VM_KERNEL/boot ]] || return 0
+    local package
+    package=$(apt-cache depends linux-image-amd64 | awk '/Depends: linux-image-/ { print $2 }')
+    mkdir -p "$FLIP_VM_KERNEL"
+    (cd "$FLIP_VM_KERNEL" && apt-get -qq download "$package" && dpkg-deb --extract ./*.deb . && rm ./*.deb)
 }
 
 # Ends the script unless tests can build hosts in network namespaces. Root in a container often cannot.

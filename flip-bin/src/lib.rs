@@ -88,6 +88,7 @@ fn dispatch(cli: Cli) -> Outcome {
         Some(CliCommand::Release(args)) => release::run(&args),
         Some(CliCommand::Guard(args)) => guard::run(&args),
         Some(CliCommand::Executor) => executor::run(),
+        Some(CliCommand::Watchdog) => commands::watchdog::run(),
         Some(CliCommand::Key(command)) => key::run(command),
         Some(CliCommand::Hook(HookCommand::Run(args))) => hook::run(&args),
         Some(CliCommand::Demo(args)) => demo::run(&args),

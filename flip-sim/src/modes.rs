@@ -235,6 +235,8 @@ pub enum Week {
     Story,
     /// An admin edits config files.
     Files,
+    /// Services on shared disks, whose stops take time, fail or hang.
+    Services,
 }
 
 impl Mode for Week {
@@ -259,6 +261,11 @@ impl Mode for Week {
                     outcome.timeline,
                     vec![("causes", outcome.moves), ("levels", outcome.levels), shared],
                 )
+            }
+            Self::Services => {
+                let outcome = sim::run_services(*seed, with_timeline);
+                excuses = without_overlaps(outcome.excuses);
+                (outcome.failure, outcome.timeline, vec![("resets", outcome.resets)])
             }
             Self::Files => {
                 let (outcome, typos) = sim::run_file_edits_counting_typos(*seed, with_timeline);

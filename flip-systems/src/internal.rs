@@ -18,6 +18,11 @@ pub use crate::process::hook_run::{HookMark, HookRun};
 pub use crate::process::launcher::{UnitSandbox, run_in_context};
 pub use crate::process::{children, executor, spawn_error, trust};
 
+/// The way to the unit `flip-watchdog`.
+pub mod watchdog {
+    pub use crate::watchdog::{WatchdogOrder, check_host};
+}
+
 /// ARP and neighbour discovery.
 #[cfg(feature = "ip")]
 pub mod arp {

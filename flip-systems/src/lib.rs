@@ -145,6 +145,7 @@ mod process;
 #[doc(hidden)]
 pub mod run;
 pub mod system;
+mod watchdog;
 
 pub use aliases::root::*;
 pub use flip::registry::Registry;

@@ -14,7 +14,14 @@ use crate::machine::{Disk, Machine};
 use crate::postgres;
 
 /// The files in `examples/systemd`.
-pub const UNITS: [&str; 4] = ["flip.service", "flip-run@.service", "flip-host@.service", "flip-host@.socket"];
+pub const UNITS: [&str; 6] = [
+    "flip.service",
+    "flip-run@.service",
+    "flip-host@.service",
+    "flip-host@.socket",
+    "flip-watchdog.service",
+    "flip-watchdog.socket",
+];
 
 /// Installs a program as `flip`, with the shipped units and a config.
 ///

@@ -284,6 +284,9 @@ pub enum CliCommand {
     /// Runs programs for the daemon, as the unit `flip-host@`.
     #[command(hide = true)]
     Executor,
+    /// Resets this host if an item does not stop in time, as the unit `flip-watchdog`.
+    #[command(hide = true)]
+    Watchdog,
     /// Reloads the config and the scripts, and restarts plugins that changed.
     ///
     /// All files are checked first: if one has an error, nothing changes, and the error is shown

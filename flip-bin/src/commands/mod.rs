@@ -25,3 +25,4 @@ pub(crate) mod status;
 mod table;
 pub(crate) mod top;
 pub(crate) mod trial;
+pub(crate) mod watchdog;

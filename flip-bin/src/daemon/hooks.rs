@@ -43,6 +43,7 @@ use super::privileges::RetainedPrivileges;
 use super::reload::ConfigKeyId;
 use super::sandbox::SandboxMonitor;
 use super::shutdown_progress::ShutdownProgress;
+use super::watchdog::Watchdog;
 use super::watchers::{DaemonDetails, StatusWatchers};
 use crate::shared::lock;
 use crate::shared::service::ServiceNotifier;
@@ -56,6 +57,7 @@ const EXIT_MARGIN: Duration = Duration::from_secs(5);
 pub struct DaemonHooks {
     pub node: Handle,
     pub guard: HookGuard,
+    pub watchdog: Watchdog,
     pub sandbox: SandboxMonitor,
     pub drop_ins: Option<DropIns>,
     pub item_commands: ItemCommands,
@@ -145,6 +147,7 @@ impl Program for DaemonHooks {
 
         let run = HookRun::begin();
         let hook = self.sandbox.wrap_hook(system, call, Arc::clone(&run), hook);
+        let hook = self.watchdog.wrap_hook(node, &config, call, hook);
         let hook = self.guard.wrap_hook(node, &config, call, run.mark().clone(), hook);
         Box::pin(run.scope(hook))
     }
@@ -186,6 +189,7 @@ impl Program for DaemonHooks {
             self.guard.reconfigure(node, &self.node.config());
         }
         self.guard.tick(node, now);
+        self.watchdog.turn(node);
 
         self.state.checks_paused = node.model().checks_pause;
 

@@ -36,6 +36,7 @@ mod shutdown_progress;
 mod signals;
 mod startup_wait;
 mod stop_signals;
+mod watchdog;
 mod watchers;
 
 use std::collections::BTreeSet;
@@ -301,6 +302,7 @@ impl Daemon {
         let hooks = DaemonHooks {
             node: node.clone(),
             guard: guard.clone(),
+            watchdog: watchdog::Watchdog::new(&paths.server_dir),
             sandbox: sandbox::SandboxMonitor::default(),
             drop_ins: drop_ins::DropIns::start(&config),
             item_commands: item_commands.clone(),

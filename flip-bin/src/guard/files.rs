@@ -38,6 +38,8 @@ pub struct ItemRecord {
     /// The `stop_timeout` on which its lease can rely.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop: Option<Duration>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_watchdog: bool,
 }
 
 impl ItemRecord {

@@ -6,8 +6,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use flip_core::Time;
 use flip_core::id::ItemId;
-use flip_core::internal::lease::LeaseTerm;
+use flip_core::internal::lease::{LeaseTerm, RESET_TIMEOUT};
 use flip_core::internal::limits::{HOOK_FALL, INITIAL_HOOK_BACKOFF};
+use flip_systems::internal::watchdog::WatchdogOrder;
 use flip_systems::internal::{HookRun, UnitSandbox, clock};
 use flip_systems::lua::Engine;
 use tokio::task::JoinSet;
@@ -64,21 +65,32 @@ impl Release {
         let item = record.item.name.clone();
         tracing::warn!(system, item, "the daemon has ended: taking its item down");
 
-        for _ in 0..HOOK_FALL {
-            let Err(error) = self.attempt(id, &mut record).await else {
-                tracing::info!(system, item, "the item is down");
-                // A record that stays only causes another `down`.
-                let _ = self.files.remove_item(id);
-                return true;
-            };
-
+        let mut failures = 0;
+        while let Err(error) = self.attempt(id, &mut record).await {
             tracing::error!(system, item, error, "the item may still be up on this server");
-            if self.restart_follows {
-                break;
+            failures += 1;
+            if (self.restart_follows || failures >= HOOK_FALL) && !self.awaits_reset(&record) {
+                return false;
             }
             tokio::time::sleep(INITIAL_HOOK_BACKOFF).await;
         }
-        false
+
+        tracing::info!(system, item, "the item is down");
+        if record.needs_watchdog {
+            // If this fails, the host is reset for nothing, which is safe.
+            let _ =
+                WatchdogOrder { server: self.files.dir().to_owned(), system, item, deadline: None }.send();
+        }
+        // A record that stays only causes another `down`.
+        let _ = self.files.remove_item(id);
+        true
+    }
+
+    /// Returns whether the watchdog is about to reset the host for an item. Until then no daemon
+    /// should start, because it would mark the item as unclean, and the successor would wait.
+    fn awaits_reset(&self, record: &ItemRecord) -> bool {
+        let deadline = self.lease.and_then(|lease| LeaseTerm { stop: record.stop, ..lease }.reset_deadline());
+        record.needs_watchdog && deadline.is_some_and(|deadline| clock::now() < deadline + RESET_TIMEOUT)
     }
 
     async fn attempt(&self, id: ItemId, record: &mut ItemRecord) -> Result<(), String> {

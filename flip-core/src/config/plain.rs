@@ -81,6 +81,7 @@ impl Item {
             stay: None,
             mode: super::ItemMode::Running,
             stop_timeout: None,
+            needs_watchdog: false,
             checks: Vec::new(),
             notify: None,
             of_pool: false,

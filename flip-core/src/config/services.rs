@@ -167,7 +167,7 @@ impl<L> System<L> {
     pub(super) fn is_key_of_flip(&self, key: &str) -> bool {
         let is_in = |sections: &[&str]| reference::keys_at(sections).contains(&key);
         (self.hooks.declares_settings && is_in(&["items"]))
-            || (self.hooks.runs_groups && key == super::stop_timeout::KEY)
+            || (self.hooks.runs_groups && super::stop_timeout::KEYS.contains(&key))
             || (self.hooks.gets_addresses && (is_in(ADDRESS_SECTIONS) || is_in(&["settings"])))
     }
 

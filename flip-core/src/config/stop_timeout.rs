@@ -1,23 +1,26 @@
-//! The key `stop_timeout`: an item's own time to stop when its lease is lost (rule R15).
+//! The keys for the stop of an item whose lease is lost: its own time to stop (`stop_timeout`, rule
+//! R15), and the reset of its host after that (`fence`, rule R17).
 //!
-//! Any system of a script may have it. Only a group of resources may also have its own, because
-//! another script may have a setting of that name.
+//! Any system of a script may have them. Only a group of resources may also have its own, because
+//! another script may have settings of these names.
 
 use std::time::Duration;
 
 use super::duration::DurationForm;
-use super::forms::ValueForm as _;
+use super::forms::{OneOf, ValueForm as _};
 use super::parsed::{ParsedConfig, ParsedItem, ParsedSystem};
 use super::problem::Problems;
 use super::raw::JsonNode;
 use super::scripts::{NamedScript, RUNS_GROUPS, has_function};
-use super::{EMBEDDED, IsolationPolicy, ItemProperty, Model, bounds, handlers, ip, services};
+use super::{EMBEDDED, IsolationPolicy, ItemProperty, Model, ModelItem, bounds, handlers, ip, services};
+use crate::rules::lease::stop_period;
 
-pub(super) const KEY: &str = "stop_timeout";
+pub(super) const KEYS: [&str; 2] = ["stop_timeout", "fence"];
 pub(super) const STOP_TIMEOUT_FORM: DurationForm = DurationForm::millis(bounds::STOP_TIMEOUT);
-const SERVICES_STOP_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const FENCE_FORM: OneOf<bool> = OneOf(&[("none", false), ("watchdog", true)]);
+const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Gives each item its time to stop. The defaults of `isolated` must have been applied.
+/// Gives each item its time to stop and its fence. The defaults of `isolated` must have been applied.
 pub(super) fn apply(
     root: &JsonNode,
     parsed: &mut ParsedConfig,
@@ -26,22 +29,25 @@ pub(super) fn apply(
 ) {
     for system in &mut parsed.cluster.systems {
         let alive = handlers::alive_name(system);
-        if ip::is_ip(system) || handlers::is_run_handler(&alive, scripts) || system.has_setting(EMBEDDED) {
-            if let Some(at) = system.given_keys.location_of(KEY) {
-                let message = format!("`{KEY}` is supported only for services and the items of scripts");
-                problems.error(at, message, "remove this key");
-            }
+        let has_hooks =
+            !ip::is_ip(system) && !handlers::is_run_handler(&alive, scripts) && !system.has_setting(EMBEDDED);
+        check_system_keys(system, has_hooks, problems);
+        if !has_hooks {
             continue;
         }
 
-        warn_if_unused(system, problems);
-        let default = system.hooks.stop_timeout.or(system.is_services.then_some(SERVICES_STOP_TIMEOUT));
-        for item in system.items.iter_mut().filter(|item| needs_lease(item)) {
-            item.stop_timeout = default;
+        for item in &mut system.items {
+            item.stop_timeout = system.hooks.stop_timeout;
+            item.needs_watchdog = system.hooks.fence.unwrap_or_default();
         }
-
         if has_function(&alive, RUNS_GROUPS, scripts) {
             services::for_each_entry(root, system, |entry, item| read_own(entry, item, problems));
+        }
+
+        for item in &mut system.items {
+            item.needs_watchdog &= needs_lease(item);
+            let default = (system.is_services || item.needs_watchdog).then_some(DEFAULT_STOP_TIMEOUT);
+            item.stop_timeout = item.stop_timeout.or(default).filter(|_| needs_lease(item));
         }
     }
 }
@@ -50,35 +56,49 @@ fn needs_lease(item: &ParsedItem) -> bool {
     item.policy.isolated == IsolationPolicy::Drop
 }
 
-fn warn_if_unused(system: &ParsedSystem, problems: &mut Problems) {
+fn check_system_keys(system: &ParsedSystem, has_hooks: bool, problems: &mut Problems) {
     let has_leases = system.policy.isolated == IsolationPolicy::Drop || system.items.iter().any(needs_lease);
-    if let Some(at) = system.given_keys.location_of(KEY).filter(|_| !has_leases) {
-        problems.warning(
-            at,
-            format!("`{KEY}` has no effect without \"isolated\": \"drop\""),
-            "remove this key",
-        );
+    for key in KEYS {
+        let Some(at) = system.given_keys.location_of(key) else { continue };
+        if !has_hooks {
+            let message = format!("`{key}` is supported only for services and the items of scripts");
+            problems.error(at, message, "remove this key");
+        } else if !has_leases {
+            problems.warning(at, needs_drop(key), "remove this key");
+        }
     }
 }
 
 fn read_own(entry: &JsonNode, item: &mut ParsedItem, problems: &mut Problems) {
-    let Some(node) = entry.child(KEY) else { return };
-    let own = STOP_TIMEOUT_FORM.read(&node, problems);
-    if needs_lease(item) {
-        item.stop_timeout = own.or(item.stop_timeout);
-    } else {
-        problems.warning(
-            &node.at,
-            format!("`{KEY}` has no effect without \"isolated\": \"drop\""),
-            "remove this key",
-        );
+    let [stop_timeout, fence] = KEYS.map(|key| {
+        let node = entry.child(key)?;
+        if !needs_lease(item) {
+            problems.warning(&node.at, needs_drop(key), "remove this key");
+        }
+        Some(node)
+    });
+
+    item.stop_timeout =
+        stop_timeout.and_then(|node| STOP_TIMEOUT_FORM.read(&node, problems)).or(item.stop_timeout);
+    item.needs_watchdog =
+        fence.and_then(|node| FENCE_FORM.read(&node, problems)).unwrap_or(item.needs_watchdog);
+}
+
+fn needs_drop(key: &str) -> String {
+    format!("`{key}` has no effect without \"isolated\": \"drop\"")
+}
+
+impl ModelItem {
+    /// Returns for how long after its lease the item may still be on a silent holder.
+    pub(crate) fn stop_period(&self) -> Duration {
+        stop_period(self.stop_timeout.unwrap_or_default(), self.needs_watchdog)
     }
 }
 
 impl Model {
-    /// Returns the longest time to stop of any item; zero if none has one.
-    pub(crate) fn longest_stop_timeout(&self) -> Duration {
+    /// Returns the longest [`ModelItem::stop_period`].
+    pub(crate) fn longest_stop_period(&self) -> Duration {
         let items = self.items_with(ItemProperty::TimedStop);
-        items.filter_map(|at| self.item_at(at).stop_timeout).max().unwrap_or_default()
+        items.map(|at| self.item_at(at).stop_period()).max().unwrap_or_default()
     }
 }

@@ -6,7 +6,7 @@
 use std::io;
 use std::time::Duration;
 
-use flip_core::config::bounds;
+use flip_core::internal::lease::MAX_STOP_PERIOD;
 use flip_core::internal::limits;
 
 use super::{Context, StateDir};
@@ -49,7 +49,7 @@ impl StateDir {
     /// A damaged file counts as none, which leaves the times of the config. The longest possible
     /// time would keep all services down for ten minutes.
     pub(super) fn longest_stop(&self) -> io::Result<Duration> {
-        let longest = limits::MAX_LEASE_TTL + Duration::from_millis(*bounds::STOP_TIMEOUT.end());
+        let longest = limits::MAX_LEASE_TTL + MAX_STOP_PERIOD;
         let bytes = self.read(STOP_FILE, 64)?.unwrap_or_default();
         let number = std::str::from_utf8(&bytes).ok().and_then(|text| text.trim_end().parse().ok());
         Ok(number.map(Duration::from_millis).filter(|length| *length <= longest).unwrap_or_default())

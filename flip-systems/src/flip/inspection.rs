@@ -1,6 +1,6 @@
 //! Carries out `Effect::InspectHost`: finds what this host lacks for the items of a config that is
 //! not in use yet. It changes nothing, and runs no hook but the `preflight` of a group of
-//! resources.
+//! resources, or of an item with a fence.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -26,8 +26,11 @@ pub(super) async fn carry_out(
     engine: Option<Arc<Engine>>,
 ) -> HostFindings {
     let HostInspection { config, items, checks, addresses } = inspection;
-    let groups: Vec<_> =
-        items.iter().copied().filter(|at| config.systems[at.system].hooks.runs_groups).collect();
+    let has_preflight = |at: &ItemRef| {
+        let system = &config.systems[at.system];
+        system.hooks.runs_groups || system.items[at.item].needs_watchdog
+    };
+    let groups: Vec<_> = items.iter().copied().filter(has_preflight).collect();
     let has_trial = !checks.is_empty() || !addresses.is_empty() || !groups.is_empty();
 
     // Reading files, and copying a large config, would hold up the event loop.

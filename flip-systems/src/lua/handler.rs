@@ -271,7 +271,9 @@ impl System for LuaSystem {
             } else {
                 settings.ineligible.insert(at)
             };
-            let has_changed = has_new_settings || has_new_eligibility || settings.items[at].own != item.own;
+            let before = &settings.items[at];
+            let is_redefined = before.own != item.own || before.needs_watchdog != item.needs_watchdog;
+            let has_changed = has_new_settings || has_new_eligibility || is_redefined;
             settings.items[at].clone_from(item);
 
             if has_changed && let Some(preflights) = &self.preflights {

@@ -49,7 +49,9 @@ pub fn take_leftovers(server_dir: &Path, config: &Config) -> io::Result<Vec<Item
     for id in files.recorded_items() {
         if is_same_boot && let Ok(record) = files.read_item(id) {
             record.unfinished.iter().for_each(HookMark::kill_processes);
-            leftovers.extend(positions.get(&id).filter(|_| record.skips_observe(has_lease)));
+            // Only a `down` disarms the watchdog.
+            let needs_down = record.needs_watchdog || record.skips_observe(has_lease);
+            leftovers.extend(positions.get(&id).filter(|_| needs_down));
         }
         files.remove_item(id)?;
     }
@@ -141,7 +143,11 @@ impl HookGuard {
         };
         let stop = state.stop_of(node, id, call.item);
         let was_up = state.items.get(&id).is_some_and(|item| item.record.unfinished.is_none());
-        state.record(id, call.item, ItemRecord { item, unfinished: Some(mark), stop });
+        state.record(
+            id,
+            call.item,
+            ItemRecord { item, unfinished: Some(mark), stop, needs_watchdog: spec.needs_watchdog },
+        );
 
         let guard = self.clone();
         let HookCall { action, reason, .. } = *call;
@@ -178,7 +184,8 @@ impl HookGuard {
             };
             let unfinished = state.items.get(&id).and_then(|known| known.record.unfinished.clone());
             let stop = state.stop_of(node, id, at);
-            state.record(id, at, ItemRecord { item, unfinished, stop });
+            let needs_watchdog = config.systems[at.system].items[at.item].needs_watchdog;
+            state.record(id, at, ItemRecord { item, unfinished, stop, needs_watchdog });
             obsolete.remove(&id);
         }
 
@@ -218,7 +225,7 @@ impl HookGuard {
     }
 }
 
-fn may_be_up(node: &Node, at: ItemRef) -> bool {
+pub(super) fn may_be_up(node: &Node, at: ItemRef) -> bool {
     !matches!(node.item_state(at), ItemState::Standby | ItemState::Failing)
 }
 
@@ -254,7 +261,7 @@ impl GuardState {
         if let Some(GuardedItem { at, record }) = self.items.get(&id) {
             let mut item = record.item.clone();
             item.update_notes(&self.engine);
-            self.record(id, *at, ItemRecord { item, unfinished: None, stop: record.stop });
+            self.record(id, *at, ItemRecord { item, unfinished: None, ..*record });
         }
     }
 

@@ -7,3 +7,4 @@ mod init;
 pub mod install;
 mod privileges;
 mod service;
+mod watchdog;

@@ -184,6 +184,18 @@ add_database() {
     systemctl daemon-reload
 }
 
+# The hosts have no device, so systemd opens none, and flip reads these files instead of the kernel's.
+fake_watchdog_device() {
+    local device=/sys/class/watchdog/watchdog0
+    mount -t tmpfs tmpfs "${device%/*}"
+    mkdir $device
+    echo active >$device/state
+    echo 5 >$device/timeout
+    printf '[Unit]\nBefore=flip.service\n[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=bash -c "%s"\n[Install]\nWantedBy=multi-user.target\n' \
+        '. /shared/helpers.sh; fake_watchdog_device' >/etc/systemd/system/fake-device.service
+    systemctl --quiet --no-reload enable fake-device
+}
+
 runs_database() { pgrep -x postgres && mountpoint /srv/db && has_address 10.0.0.60; }
 main_pid() { systemctl show --value --property MainPID "$1"; }
 

@@ -153,6 +153,18 @@ fn services_details_on_three() -> Result<()> {
 }
 
 #[test]
+#[ignore = "interop"]
+fn older_on_three() -> Result<()> {
+    type_page("older", Start::Three)
+}
+
+#[test]
+#[ignore = "long, because CI has other tests of the watchdog"]
+fn watchdog_on_three() -> Result<()> {
+    type_page("watchdog", Start::Three)
+}
+
+#[test]
 #[ignore = "long, because CI types this page on a running cluster"]
 fn services_from_nothing() -> Result<()> {
     type_page("services", Start::Nothing)

@@ -126,6 +126,7 @@ settings! {
 
         given_keys: GivenKeys;
         stop_timeout: Option<std::time::Duration>;
+        needs_watchdog: bool;
         /// The whole object, if it has more keys than flip reads.
         hook_settings: Option<serde_json::Map<String, serde_json::Value>>;
         /// Its addresses, in an `ip` system.

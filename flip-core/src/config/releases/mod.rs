@@ -30,7 +30,7 @@ pub const EARLIER_RELEASES: [(&str, u16); 2] = [DOWNGRADE_TARGETS[0], DOWNGRADE_
 
 /// The keys that the first two builds of 0.1.0 lack. Each entry has the key's section in the config
 /// reference, its name, and the feature version that introduced it.
-const NEW_KEYS: [(&str, &str, u16); 24] = [
+const NEW_KEYS: [(&str, &str, u16); 25] = [
     ("first", "start", 3),
     ("first", "stop", 3),
     ("ip-items", "first", 3),
@@ -54,6 +54,7 @@ const NEW_KEYS: [(&str, &str, u16); 24] = [
     ("local", "reload", 5),
     ("addresses", "label", 7),
     ("systems", "context", 7),
+    ("systems", "fence", 8),
     ("systems", "stop_timeout", 8),
 ];
 
@@ -106,16 +107,18 @@ const NEW_SCRIPTS: [NewScript; 3] = [
 
 /// The settings that a built-in script did not have from its beginning: the script, the setting, and
 /// the feature version that introduced it.
-const NEW_SCRIPT_SETTINGS: [(&str, &str, u16); 10] = [
+const NEW_SCRIPT_SETTINGS: [(&str, &str, u16); 12] = [
     ("aws", "private_ip", 5),
     ("aws", "profile", 5),
     ("hetzner_cloud", "hcloud_token_file", 5),
     ("hetzner_cloud", "network", 5),
     ("hetzner_failover", "server_ipv6", 5),
     ("kubernetes", "kube_token_file", 5),
+    ("ocf", "fence", 8),
     ("ocf", "stop_timeout", 8),
     ("route53", "profile", 5),
     ("route53", "region", 5),
+    ("systemd", "fence", 8),
     ("systemd", "stop_timeout", 8),
 ];
 

@@ -123,6 +123,7 @@ fn resolve_item(
         stay: None,
         mode: ItemMode::Running,
         stop_timeout: item.stop_timeout,
+        needs_watchdog: item.needs_watchdog,
         checks: item.checks.clone(),
         notify: item.ip_keys.notify.clone().or_else(|| system.hooks.notify.clone()),
         of_pool: item.ip_keys.from_pool,

@@ -127,7 +127,7 @@ impl Observer<'_> {
         if holders > 1 && system.kind != SystemKind::Replicate {
             gauges.held_twice += weight;
         }
-        if gossip.unclean_on(cx, cx.item_id(at)).is_some() {
+        if gossip.failed_stop_on(cx, &self.base.members, cx.item_id(at)).is_some() {
             gauges.unclean += weight;
         }
     }

@@ -37,6 +37,7 @@ impl Observer<'_> {
         hints.extend(self.network_hints(now));
         hints.extend(self.cluster.catalog_hints(self.base));
         hints.extend(self.unheld_hints());
+        hints.extend(self.reset_hint());
         hints.extend(self.former_definition_hint());
         hints.extend(self.ban_hints());
         hints.extend(self.stopped_items_hint());

@@ -142,7 +142,7 @@ impl Observer<'_> {
             prefer: item.prefer.map(name),
             isolated: keyword.map_or("", |(keyword, _)| keyword).to_owned(),
             lease_ms: self.lease_ms(at, now),
-            unclean_on: gossip.unclean_on(cx, id).map(name),
+            unclean_on: gossip.failed_stop_on(cx, &self.base.members, id).map(name),
             retired: item.retired,
             link: self.link_status(at),
             checks: self.items.fitness.check_status(at, now),

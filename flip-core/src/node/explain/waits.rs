@@ -87,7 +87,7 @@ impl Observer<'_> {
         let mut waits = Vec::new();
         // No server may take an item that is unclean, or that has an external copy. Either is a
         // more precise reason than `NobodyMay`.
-        if let Some(on) = gossip.unclean_on(cx, cx.item_id(at)) {
+        if let Some(on) = gossip.failed_stop_on(cx, &self.base.members, cx.item_id(at)) {
             waits.push(WaitReason::Unclean { on: cx.server_name(on) });
         } else if let Some(on) = self.items.host.server_with_external_copy(self.base, at) {
             waits.push(WaitReason::HostHas { on: cx.server_name(on) });

@@ -17,7 +17,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::event::Event;
+use crate::base::event::{Event, ItemState};
 use crate::base::hash::finalize_u64;
 use crate::base::id::{ItemId, ShortId};
 use crate::base::limits;
@@ -154,6 +154,24 @@ impl Gossip {
         cx.config.servers.iter().position(|server| self.flags.is_set(server.short.0, Some(item.0)))
     }
 
+    /// Returns the live server on which an item is unclean without a flag, because the watchdog is
+    /// armed for it (R17).
+    pub(crate) fn awaits_reset_on(&self, cx: &Ctx, members: &Membership, item: ItemId) -> Option<usize> {
+        let at = cx.find_item(item)?;
+        if !cx.config.item_at(at).needs_watchdog || self.unclean_on(cx, item).is_some() {
+            return None;
+        }
+
+        let others = self.other_reporters(cx, item).filter(|server| members.view.is_up(*server));
+        let state_on = |server| self.facts.of(server).held.get(&item).map(|(state, _)| *state);
+        others.chain([cx.config.me]).find(|server| state_on(*server) == Some(ItemState::Unclean))
+    }
+
+    /// Returns the server on which an item is unclean, with a flag or without.
+    pub(crate) fn failed_stop_on(&self, cx: &Ctx, members: &Membership, item: ItemId) -> Option<usize> {
+        self.unclean_on(cx, item).or_else(|| self.awaits_reset_on(cx, members, item))
+    }
+
     /// Returns the items that may still be on some server, though they should not.
     pub(crate) fn unclean_items(&self) -> impl Iterator<Item = ItemId> {
         self.flags.unclean.iter().copied().map(ItemId)
@@ -230,11 +248,15 @@ impl Gossip {
         name: &str,
     ) -> Result<String, String> {
         let found: Vec<_> = cx.items_called(name)?.into_iter().map(|at| cx.item_id(at)).collect();
-        if found.iter().all(|id| self.unclean_on(cx, *id).is_none()) {
+        if found.iter().all(|id| self.failed_stop_on(cx, members, *id).is_none()) {
             return Err(format!("{name} is not marked unclean; nothing to confirm"));
         }
 
         for id in &found {
+            // A holder learns of this from the end of its flag, so it needs one.
+            if let Some(server) = self.awaits_reset_on(cx, members, *id) {
+                self.set_flag(cx, members, server, Some(*id), true);
+            }
             while let Some(server) = self.unclean_on(cx, *id) {
                 self.set_flag(cx, members, server, Some(*id), false);
             }

@@ -16,12 +16,14 @@ use std::time::Duration;
 
 use crate::base::id::ItemRef;
 use crate::base::time::{Time, millis};
-use crate::config::{ItemProperty, Model, bounds};
+use crate::config::{ItemProperty, Model};
 use crate::interface::StateWrite;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::addresses::ItemClaim;
 use crate::node::leases::{NodeLeases, PendingClaim};
-use crate::rules::lease::{LeaseTerm, LongestPromise, promise_duration, quarantine_duration};
+use crate::rules::lease::{
+    LeaseTerm, LongestPromise, MAX_STOP_PERIOD, promise_duration, quarantine_duration, stop_period,
+};
 use crate::wire::voters::StopTerms;
 
 pub(super) struct StopTimes {
@@ -38,6 +40,8 @@ pub(super) struct StopTimes {
 struct ClaimedStop {
     /// The time that claims name now.
     named: Option<Duration>,
+    /// True if they add the time for a reset (R17).
+    needs_watchdog: bool,
     /// The time for a lease that ends by `changed_until`, and may come from earlier claims.
     before: Option<Duration>,
     changed_until: Time,
@@ -49,7 +53,7 @@ impl StopTimes {
             claimed: BTreeMap::new(),
             longest_promise: LongestPromise::new(Duration::ZERO, now),
             forgotten_until: Time::ZERO,
-            longest_in_config: config.longest_stop_timeout(),
+            longest_in_config: config.longest_stop_period(),
         }
     }
 
@@ -60,8 +64,9 @@ impl StopTimes {
     }
 
     pub(super) fn on_claim_begun(&mut self, cx: &Ctx, position: usize) {
-        if let named @ Some(_) = wanted_stop(cx, position) {
-            self.claimed.insert(position, ClaimedStop { named, ..ClaimedStop::default() });
+        let wanted = ClaimedStop::wanted(cx, position);
+        if wanted.named.is_some() {
+            self.claimed.insert(position, wanted);
         }
     }
 
@@ -87,21 +92,26 @@ impl StopTimes {
     }
 }
 
-/// The claims of release 0.1.0 cannot name a time, so there is none without a voter set.
-fn wanted_stop(cx: &Ctx, position: usize) -> Option<Duration> {
-    cx.voting.set().and(cx.config.item_at(cx.item_index.item(position)).stop_timeout)
+impl ClaimedStop {
+    /// The claims of release 0.1.0 cannot name a time, so there is none without a voter set.
+    fn wanted(cx: &Ctx, position: usize) -> Self {
+        let item = cx.config.item_at(cx.item_index.item(position));
+        let named = cx.voting.set().and(item.stop_timeout);
+        Self { named, needs_watchdog: item.needs_watchdog && named.is_some(), ..Self::default() }
+    }
 }
 
 impl StopTerms {
     pub(super) fn timeout(self) -> Duration {
-        Duration::from_millis(u64::from(self.timeout_ms).min(*bounds::STOP_TIMEOUT.end()))
+        Duration::from_millis(self.timeout_ms.into()).min(MAX_STOP_PERIOD)
     }
 }
 
 /// The holder's side.
 impl NodeLeases {
     pub(super) fn stop_terms(&self, cx: &Ctx, position: usize) -> Option<StopTerms> {
-        let timeout = self.stops.claimed.get(&position)?.named?;
+        let claimed = self.stops.claimed.get(&position)?;
+        let timeout = stop_period(claimed.named?, claimed.needs_watchdog);
         let deadline = self.lease_deadline(cx, cx.item_index.item(position));
         let timeout_ms = u32::try_from(millis(timeout)).unwrap_or(u32::MAX);
         Some(StopTerms { timeout_ms, is_held: deadline > Some(cx.now) })
@@ -120,13 +130,15 @@ impl NodeLeases {
 
     /// Follows a change of the config or of the voters.
     pub(crate) fn update_stop_times(&mut self, cx: &mut Ctx) {
-        self.stops.longest_in_config = cx.config.longest_stop_timeout();
+        self.stops.longest_in_config = cx.config.longest_stop_period();
 
         let timed = cx.config.items_with(ItemProperty::TimedStop).map(|at| cx.item_index.at(at));
         let mut changed: Vec<_> = timed.chain(self.stops.claimed.keys().copied()).collect();
         changed.retain(|position| {
-            let named = self.stops.claimed.get(position).and_then(|claimed| claimed.named);
-            self.is_claimed(*position) && named != wanted_stop(cx, *position)
+            let claimed = self.stops.claimed.get(position).copied().unwrap_or_default();
+            let wanted = ClaimedStop::wanted(cx, *position);
+            self.is_claimed(*position)
+                && (claimed.named, claimed.needs_watchdog) != (wanted.named, wanted.needs_watchdog)
         });
         if changed.is_empty() {
             return;
@@ -140,7 +152,7 @@ impl NodeLeases {
             let before = self.stops.of_lease(position, changed_until);
             self.stops
                 .claimed
-                .insert(position, ClaimedStop { named: wanted_stop(cx, position), before, changed_until });
+                .insert(position, ClaimedStop { before, changed_until, ..ClaimedStop::wanted(cx, position) });
         }
     }
 
@@ -196,7 +208,7 @@ impl NodeLeases {
             return Duration::ZERO;
         }
 
-        let own = cx.config.item_at(cx.item_index.item(claim.position)).stop_timeout.unwrap_or_default();
+        let own = cx.config.item_at(cx.item_index.item(claim.position)).stop_period();
         let by_config = self.first_grant_at() + promise_duration(terms.timeout().max(own));
         by_config.max(self.stops.forgotten_until).since(cx.now)
     }

@@ -16,10 +16,28 @@
 //!  L/8 - S     the hook is cancelled
 //!  -S          another server may get the lease
 //! ```
+//!
+//! With `"fence": "watchdog"` (rule R17), a host that still has the item at -S resets itself, and
+//! the voters wait [`RESET_TIMEOUT`] longer.
 
 use std::time::Duration;
 
 use crate::base::time::Time;
+use crate::config::bounds;
+
+/// The longest `RuntimeWatchdogSec=` of a host that may hold an item with a fence.
+pub const MAX_WATCHDOG_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a reset may take. systemd may be late by one timeout of the device, and then hang in its
+/// last `sync`.
+pub const RESET_TIMEOUT: Duration = MAX_WATCHDOG_TIMEOUT.saturating_mul(2);
+/// The longest time for which a voter keeps a promise after its lease.
+pub const MAX_STOP_PERIOD: Duration =
+    Duration::from_millis(*bounds::STOP_TIMEOUT.end()).saturating_add(RESET_TIMEOUT);
+
+/// Returns for how long the voters keep their promises after an item's lease.
+pub(crate) fn stop_period(stop_timeout: Duration, needs_watchdog: bool) -> Duration {
+    if needs_watchdog { stop_timeout + RESET_TIMEOUT } else { stop_timeout }
+}
 
 /// Returns the time that `down` has when renewals fail.
 #[must_use]
@@ -82,6 +100,12 @@ impl LeaseTerm {
         self.release_at() + self.down_budget()
     }
 
+    /// Returns when a host that still has the item resets itself; none without a time to stop.
+    #[must_use]
+    pub fn reset_deadline(self) -> Option<Time> {
+        Some(self.until + self.stop?)
+    }
+
     /// Returns when the guard kills a daemon that has sent no heartbeat since `heartbeat`. A daemon
     /// that is only cut off takes its items down by itself, so it may always miss a few heartbeats.
     #[must_use]
@@ -122,7 +146,7 @@ mod tests {
         for stop in [1, 10, 600].map(Duration::from_secs) {
             let term = LeaseTerm { stop: Some(stop), ..TERM };
             assert_eq!(term.guard_down_timeout(term.guard_deadline(Time::ZERO), true), Some(stop));
-            assert!(term.down_deadline() < term.until + stop);
+            assert!(Some(term.down_deadline()) < term.reset_deadline());
         }
     }
 

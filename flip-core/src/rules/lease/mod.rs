@@ -33,8 +33,11 @@ mod voter;
 use std::time::Duration;
 
 pub use clock_drift::ClockDriftMonitor;
-pub use down_hook::{LeaseTerm, down_budget, guard_heartbeat_interval, lease_for_down};
-pub(crate) use down_hook::{hook_release_margin, timed_stop_margin};
+pub use down_hook::{
+    LeaseTerm, MAX_STOP_PERIOD, MAX_WATCHDOG_TIMEOUT, RESET_TIMEOUT, down_budget, guard_heartbeat_interval,
+    lease_for_down,
+};
+pub(crate) use down_hook::{hook_release_margin, stop_period, timed_stop_margin};
 pub use holder::{ClaimResponse, LeaseHolder};
 pub use item_index::ItemIndex;
 pub use kill_timer::{Deadline, KillSchedule, LeaseStatus};

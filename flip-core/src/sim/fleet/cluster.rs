@@ -29,6 +29,7 @@ pub(crate) use super::Disk;
 pub(crate) use super::network::{Packet, PacketKind};
 pub(crate) use super::services::CheckFailure;
 pub(crate) use super::startup::{KEY, read_file};
+pub(crate) use super::stops::StopBehavior;
 use super::{Exit, Fleet, FleetEvent, Foul, Mode, Observation, RunEvent};
 use crate::base::event::{Event, ItemState};
 use crate::base::id::ItemRef;

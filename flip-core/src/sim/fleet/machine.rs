@@ -10,6 +10,7 @@ use super::force::Force;
 use super::program::Program;
 use super::services::Services;
 use super::startup::{Startup, read_file};
+use super::stops::Stops;
 use crate::base::time::Time;
 use crate::base::voter_set::{DiskId, SetId, VoterSet};
 use crate::catalog::FileLayer;
@@ -70,6 +71,9 @@ pub struct Machine {
     pub sent_datagrams: u64,
     pub held: BTreeSet<String>,
     pub(crate) services: Services,
+    pub(in crate::sim) stops: Stops,
+    /// True if its items run without a process, until the power is cut.
+    pub(in crate::sim) is_hung: bool,
     /// The last error that its node has logged about the cluster.
     pub(in crate::sim) last_alert: Option<Alert>,
     pub(super) last_force: Option<Force>,
@@ -105,6 +109,8 @@ impl Machine {
             sent_datagrams: 0,
             held: BTreeSet::new(),
             services: Services::default(),
+            stops: Stops::default(),
+            is_hung: false,
             last_alert: None,
             last_force: None,
         }

@@ -5,7 +5,7 @@
 //! ```text
 //!  a Mode: churn, orchestrator, ─ start, stop, cut, commands ─► Fleet ─► referee
 //!  admin, survival, story, files, ◄─ Observation ─────────────────┘
-//!  the unit tests (`cluster`)
+//!  services, the unit tests (`cluster`)
 //! ```
 //!
 //! The positions of servers change all the time here, which [`SimWorld`](super::SimWorld) cannot
@@ -29,6 +29,7 @@ mod program;
 mod referee;
 mod services;
 mod startup;
+mod stops;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -56,6 +57,7 @@ pub(super) use self::{
     referee::FoulKind,
     services::CheckFailure,
     startup::read_file,
+    stops::StopBehavior,
 };
 use super::Violation;
 use super::clock::SimClock;
@@ -88,6 +90,8 @@ pub struct Fleet {
     pub violations: Vec<Violation>,
     /// The assumptions that have excused something.
     pub excuses: BTreeSet<&'static str>,
+    /// How often a watchdog has reset a machine.
+    pub(crate) resets: usize,
     queue: WorldQueue<(usize, FleetEvent)>,
     /// The machine that was last started with each address.
     by_addr: BTreeMap<SocketAddr, usize>,
@@ -215,6 +219,12 @@ enum RunEvent {
         is_cancelled: bool,
     },
     HandlerFailed(ItemId),
+    StopEnd {
+        hook: u64,
+        works: bool,
+    },
+    WatchdogDue(Time),
+    Reset,
     /// The operator repeats a force without the seeds.
     Vouch,
 }
@@ -235,6 +245,7 @@ impl Fleet {
             referee: Referee::default(),
             violations: Vec::new(),
             excuses: BTreeSet::new(),
+            resets: 0,
             queue: WorldQueue::default(),
             by_addr: BTreeMap::new(),
             open_connection: None,
@@ -268,6 +279,23 @@ impl Fleet {
     /// Returns the machines that hold an item.
     pub(super) fn holders(&self, item: &str) -> Vec<usize> {
         (0..self.machines.len()).filter(|at| self.machines[*at].held.contains(item)).collect()
+    }
+
+    /// Returns the other machines that hold an item of `at`, or use its disk for another item. Each
+    /// comes with that item.
+    pub(super) fn rivals(&self, at: usize, item: &str) -> Vec<(usize, &str)> {
+        let disk_of = |machine: usize, item: &str| self.machines[machine].services.disks.get(item);
+        let Some(disk) = disk_of(at, item) else {
+            let others = self.holders(item).into_iter().filter(|other| *other != at);
+            return others
+                .filter_map(|other| Some((other, self.machines[other].held.get(item)?.as_str())))
+                .collect();
+        };
+
+        let others = self.machines.iter().enumerate().filter(|(other, _)| *other != at);
+        let held =
+            others.flat_map(|(other, machine)| machine.held.iter().map(move |it| (other, it.as_str())));
+        held.filter(|(other, held)| *held == item || disk_of(*other, held) == Some(disk)).collect()
     }
 
     /// Returns whether a machine has ever been started with an address.
@@ -330,6 +358,9 @@ impl Fleet {
             RunEvent::ReportMissingHandlers => self.report_missing_handlers(at),
             RunEvent::WarmUpEnd { hook, is_cancelled } => self.end_warm_up(at, hook, is_cancelled),
             RunEvent::HandlerFailed(item) => self.on_handler_failed(at, item),
+            RunEvent::StopEnd { hook, works } => self.end_stop(at, hook, works),
+            RunEvent::WatchdogDue(planned) => self.on_watchdog_due(at, planned),
+            RunEvent::Reset => self.on_reset(at),
             RunEvent::Vouch => self.repeat_force(at),
         }
     }

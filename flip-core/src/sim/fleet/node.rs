@@ -44,6 +44,7 @@ impl Fleet {
         }
 
         self.observe_voter_set(at);
+        self.feed_watchdog(at);
         self.machines[at].publish_owners();
         self.plan_wake(at);
     }
@@ -93,6 +94,9 @@ impl Fleet {
                 let refreshed = NodeInput::Refreshed { id: call.id, gone: Vec::new() };
                 node.handle_input(refreshed, machine.clock.local(self.now));
                 self.observe(at, Observation::Effect(Effect::Refresh(call)));
+            }
+            Effect::Cancel { hook } if self.machines[at].stops.is_running(hook) => {
+                self.schedule_in_run(at, Duration::ZERO, RunEvent::StopEnd { hook, works: false });
             }
             // All other hooks end within a millisecond.
             Effect::Cancel { hook }
@@ -207,13 +211,22 @@ impl Fleet {
             return self.begin_work(at, HOOK_TIME, done);
         }
 
+        let was_held = machine.held.contains(&item);
+        let disk = entry.own.as_ref().and_then(|own| own.get("disk")?.as_str()).map(str::to_owned);
+        if call.action == HookAction::Alive {
+            if entry.needs_watchdog {
+                self.arm_watchdog(at, id, &item);
+            }
+            self.machines[at].services.disks.extend(disk.map(|disk| (item.clone(), disk)));
+        }
+
         let hook = ObservedHook {
             item: item.clone(),
             action: call.action,
             reason: call.reason,
             token,
-            was_held: machine.held.contains(&item),
-            other_holders: self.holders(&item).into_iter().filter(|holder| *holder != at).collect(),
+            was_held,
+            other_holders: self.rivals(at, &item).into_iter().map(|(other, _)| other).collect(),
         };
         self.note(Some(at), || {
             let set_and_count = token.map(|token| (token >> 30, token % (1 << 30)));
@@ -230,6 +243,8 @@ impl Fleet {
             if self.start_handler(at, call.id, id) {
                 return;
             }
+        } else if call.action == HookAction::Down && self.begin_stop(at, call, &item) {
+            return;
         }
         self.begin_work(
             at,
@@ -246,7 +261,7 @@ impl Fleet {
         item: String,
         result: Result<(), String>,
     ) {
-        let releases = action == HookAction::Down;
+        let releases = action == HookAction::Down && result.is_ok();
         #[cfg(feature = "sweeps")]
         let releases = releases && !crate::sim::planted::ChurnBug::DownHookLies.is_planted();
         if releases && self.machines[at].held.remove(&item) {

@@ -2,7 +2,7 @@
 //!
 //! | promise | |
 //! | --- | --- |
-//! | one holder | No two machines hold a leased item (P3). |
+//! | one holder | No two machines hold a leased item, or use its disk (P3). |
 //! | highest token | A holder has a higher fencing token than all before it (P14). |
 //! | agreement | Each number of a founding stands for one voter set (V2). |
 //!

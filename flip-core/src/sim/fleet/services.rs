@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use super::stops::StopBehavior;
 use crate::base::id::{CheckRef, ItemRef};
 use crate::config::{Model, ModelItem};
 use crate::interface::{HostFindings, HostInspection, HostProblem};
@@ -16,6 +17,10 @@ pub(crate) struct Services {
     /// True if a service ends right after its `alive` hook has succeeded.
     pub(in crate::sim) crashes_after_start: bool,
     pub(in crate::sim) observe_fails: bool,
+    /// How an item with a `stop_timeout` stops; none if that is as fast as any other hook.
+    pub(crate) stop: Option<StopBehavior>,
+    /// The shared disk that each item has mounted at its last start: its setting `disk`.
+    pub(super) disks: BTreeMap<String, String>,
     /// True if the machine is cut off from the clients' network, where its ARP probes go.
     pub(in crate::sim) is_off_lan: bool,
     pub(crate) missing_interfaces: BTreeSet<&'static str>,

@@ -49,7 +49,7 @@ impl Fleet {
     /// Switches a machine on and starts its process, unless that runs or the machine is gone.
     pub(in crate::sim) fn start(&mut self, at: usize) {
         let machine = &mut self.machines[at];
-        if machine.is_gone || machine.has_process() {
+        if machine.is_gone || machine.is_hung || machine.has_process() {
             return;
         }
 
@@ -104,6 +104,8 @@ impl Fleet {
         machine.config = None;
         machine.wake_at = None;
         machine.last_alert = None;
+        machine.stops = super::stops::Stops::default();
+        machine.is_hung = false;
         machine.catalog_write = None;
         machine.voter_state_write = None;
         machine.queued_loaded_file = None;

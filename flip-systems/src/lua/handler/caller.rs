@@ -105,15 +105,24 @@ impl ScriptCaller {
 
     pub(in crate::lua) fn needs_preflight(&self, item: usize) -> bool {
         let has_hook = self.engine.script(&self.alive).is_some_and(|script| script.has_function("preflight"));
-        has_hook && !lock(&self.settings).ineligible.contains(&item)
+        (has_hook || self.needs_watchdog(item)) && !lock(&self.settings).ineligible.contains(&item)
+    }
+
+    fn needs_watchdog(&self, item: usize) -> bool {
+        lock(&self.settings).items.get(item).is_some_and(|item| item.needs_watchdog)
     }
 
     pub(in crate::lua) fn preflight_interval(&self) -> Option<Duration> {
         self.engine.script(&self.alive)?.declarations.preflight_interval
     }
 
-    /// Calls `preflight` for each address of an item, up to the first failure.
+    /// Calls `preflight` for each address of an item, up to the first failure. The watchdog is tested
+    /// first, if the item needs it.
     pub(in crate::lua) async fn preflight(&self, item: usize, reason: &str) -> Result<(), String> {
+        if self.needs_watchdog(item) {
+            crate::watchdog::check_host().await?;
+        }
+
         let (timeout, has_addresses) = {
             let settings = lock(&self.settings);
             (settings.timeout, settings.items.get(item).is_some_and(|item| item.ip.is_some()))
@@ -128,7 +137,7 @@ impl ScriptCaller {
             calls.extend(self.calls_of(via, is_per_address, hook, item, reason, timeout));
         }
 
-        for call in calls {
+        for call in calls.into_iter().filter(|call| call.script.has_function("preflight")) {
             hook_result(self.engine.call_entry_point(call, EntryPoint::Preflight).await)?;
         }
         Ok(())

@@ -1,5 +1,7 @@
 -- A pair of commands as a resource of `resource_group`. Each is a line for a shell, or a program with its arguments.
 
+local resource_cgroup = require("@flip/resource_cgroup")
+
 local daemon = (flip :: any).group
 
 local KEYS = { "start", "stop", "monitor" }
@@ -28,16 +30,17 @@ local function new(spec: Settings, context: any): any
   end
 
   -- Returns why the command has failed; nil if it has not.
-  local function run(key: string): string?
+  local function run(key: string, timeout: number?): string?
     local words = words_of(spec[key])
-    local options: ExecOptions = { env = { FLIP_ITEM = flip.item, FLIP_TOKEN = flip.token :: any }, tail = true }
-    local code, _, stderr = context.exec(words[1], { table.unpack(words, 2) }, options)
+    local env = { FLIP_ITEM = flip.item, FLIP_TOKEN = flip.token :: any }
+    local exec = if key == "start" then resource_cgroup.starter(context) else context.exec
+    local code, _, stderr = exec(words[1], { table.unpack(words, 2) }, { env = env, timeout = timeout, tail = true })
     local last_line = string.match(stderr, "([^\n]+)%s*$")
     return if code == 0 then nil else `{key} exited with {code}{if last_line then `: {last_line}` else ""}`
   end
 
-  local function must_run(key: string)
-    local why = run(key)
+  local function must_run(key: string, timeout: number?)
+    local why = run(key, timeout)
     if why then
       error(why, 0)
     end
@@ -59,7 +62,7 @@ local function new(spec: Settings, context: any): any
       daemon.set(context.id, "running")
     end,
     stop = function()
-      must_run("stop")
+      resource_cgroup.stop(context, function(timeout: number) must_run("stop", timeout) end)
       daemon.set(context.id, nil)
     end,
     -- This fails if root has not allowed the host's context.

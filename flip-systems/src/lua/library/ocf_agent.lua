@@ -1,9 +1,11 @@
 -- A resource agent as a resource of `resource_group`, by version 1.1 of the OCF Resource Agent API. The variables
 -- `CRM_meta_*` are not part of that, but Pacemaker sets them and most agents read them.
 
+local resource_cgroup = require("@flip/resource_cgroup")
+
 local daemon = (flip :: any).group
 
-type Agent = { spec: Settings, root: string, provider: string, type: string, instance: string, exec: any }
+type Agent = { spec: Settings, root: string, provider: string, type: string, instance: string, exec: any, start_exec: any }
 -- The timeout of each action in milliseconds, and for each parameter whether it has to be given.
 type Metadata = { timeouts: { [string]: number }, is_required: { [string]: boolean } }
 
@@ -124,19 +126,20 @@ local function with_reason(outcome: string, lines: { string }): string
 end
 
 -- Returns the exit code, and its meaning for the operator.
-local function run(agent: Agent, action: string, interval: number?): (number, string)
+local function run(agent: Agent, action: string, interval: number?, limit: number?): (number, string)
   local metadata = metadata_of(agent, METADATA_TTL_SECONDS)
   if not metadata then
     return ERR_INSTALLED, `{path_of(agent)} is missing or not executable`
   end
 
   local configured = parse_duration((agent.spec.timeouts or {})[action] or "")
-  local timeout = math.min(configured or metadata.timeouts[action] or DEFAULT_TIMEOUT, flip.time_left())
+  local timeout = math.min(configured or metadata.timeouts[action] or DEFAULT_TIMEOUT, limit or flip.time_left())
   local env = environment(agent, action, timeout, interval or 0)
   local options: ExecOptions = { env = env, timeout = timeout, tail = true }
 
   local began = os.clock()
-  local has_exited, code, _, stderr = pcall(agent.exec, path_of(agent), { action }, options)
+  local exec = if action == "start" then agent.start_exec else agent.exec
+  local has_exited, code, _, stderr = pcall(exec, path_of(agent), { action }, options)
   if not has_exited and (os.clock() - began) * 1000 >= timeout then
     -- The error ends with the agent's last line.
     local outcome = `{agent.type} {action} timed out after {timeout / 1000} s`
@@ -205,8 +208,8 @@ local function start(agent: Agent)
   daemon.set(started_key(agent), true)
 end
 
-local function stop(agent: Agent)
-  local code, why = run(agent, "stop")
+local function stop(agent: Agent, timeout: number)
+  local code, why = run(agent, "stop", nil, timeout)
   -- An agent that could not start often cannot stop either, which must not keep the item from other servers.
   if code ~= SUCCESS and (daemon.get(started_key(agent)) or state(agent, true) ~= "stopped") then
     error(why, 0)
@@ -282,12 +285,13 @@ local function new(spec: Settings, context: any): any
     type = agent_type,
     instance = context.id,
     exec = context.exec,
+    start_exec = resource_cgroup.starter(context),
   }
   return {
     is_address = table.find(ADDRESS_AGENTS, agent_type) ~= nil,
     state = function(is_probe: boolean) return state(agent, is_probe) end,
     start = function() start(agent) end,
-    stop = function() stop(agent) end,
+    stop = function() resource_cgroup.stop(context, function(timeout: number) stop(agent, timeout) end) end,
     preflight = function(lacks: string) preflight(agent, lacks) end,
   }
 end

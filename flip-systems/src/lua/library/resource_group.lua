@@ -361,8 +361,10 @@ local function script(keys: { string }, single: (name: string, config: Settings)
   end
 
   local function validate_config(config: Settings, items: { Settings }): (boolean, string?)
-    if config.stop_timeout ~= nil then
-      return false, "`stop_timeout` belongs into the system or an item, not into `config`"
+    for _, key in { "stop_timeout", "fence" } do
+      if config[key] ~= nil then
+        return false, `\`{key}\` belongs into the system or an item, not into \`config\``
+      end
     end
 
     local item_of_unit: { [string]: string } = {}
@@ -387,7 +389,7 @@ local function script(keys: { string }, single: (name: string, config: Settings)
   end
 
   local hooks: any = {
-    settings = { "group", "ip", "interface", "stop_timeout", table.unpack(keys) },
+    settings = { "group", "ip", "interface", "stop_timeout", "fence", table.unpack(keys) },
     runs_services = true,
     runs_groups = true,
     gets_addresses = is_services,

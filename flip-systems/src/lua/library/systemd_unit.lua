@@ -1,10 +1,10 @@
 -- A unit of systemd as a resource of `resource_group`.
 
+local GRACE_SHARE = require("@flip/resource_cgroup").GRACE_SHARE
+
 -- With `Restart=`, a unit that keeps crashing is mostly active. It has failed after this many restarts between two
 -- calls of `observe`.
 local MAX_RESTARTS = 3
--- The share of the time left that a unit gets to stop gracefully when the lease ends.
-local GRACE_SHARE = 0.8
 
 local PROPERTIES = "--property=Id,LoadState,ActiveState,SubState,Result,Job,NRestarts,UnitFileState,ControlPID,Before,"
   .. "Type,ExecStart,ExecStop,ControlGroup,ConsistsOf,Wants"

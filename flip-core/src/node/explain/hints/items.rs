@@ -9,7 +9,7 @@ use crate::base::event::ItemState;
 use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::ItemRef;
 use crate::catalog::{Edit, HOME};
-use crate::config::{Check, Failback, ItemMode};
+use crate::config::{Check, Failback, ItemMode, ItemProperty};
 use crate::io::Command;
 use crate::node::explain::Observer;
 use crate::node::items::base::LowerLayers;
@@ -63,11 +63,26 @@ impl Observer<'_> {
         let hint = OperatorHint::new(format!(
             "{name} waits until {old} has stopped on {server}, because the edit may have given it a part of {old}"
         ));
-        if self.base.gossip.unclean_on(cx, id).is_none() {
+        if self.base.gossip.failed_stop_on(cx, &self.base.members, id).is_none() {
             return Some(hint);
         }
         let is_stopped = StepPrecondition::Wish(format!("once you have stopped {old} there"));
         Some(hint.run(is_stopped, Command::ConfirmReleased { item: old.clone() }))
+    }
+
+    pub(super) fn reset_hint(&self) -> Option<OperatorHint> {
+        let LowerLayers { cx, members, gossip, .. } = self.base;
+        let mut timed = cx.config.items_with(ItemProperty::TimedStop);
+        let (at, server) =
+            timed.find_map(|at| Some((at, gossip.awaits_reset_on(cx, members, cx.item_id(at))?)))?;
+
+        let (name, server) = (&cx.config.item_at(at).name, cx.server_name(server));
+        let timeout = cx.config.hook_timeout(at.system);
+        let hint = OperatorHint::new(format!(
+            "{name} fails to stop on {server}; if it is to move, {server} resets itself after {timeout:?} of that"
+        ));
+        let is_fixed = StepPrecondition::Wish("once you have removed the cause".to_owned());
+        Some(hint.run(is_fixed, Command::Retry { item: name.clone() }))
     }
 
     pub(super) fn stopped_items_hint(&self) -> Option<OperatorHint> {

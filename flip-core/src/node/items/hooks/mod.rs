@@ -21,9 +21,11 @@ pub(super) mod post;
 pub(crate) mod restart;
 mod retry;
 pub(crate) mod running;
+pub(super) mod watchdog;
 
 use std::time::Duration;
 
+use self::watchdog::ItemWatchdog;
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
@@ -63,6 +65,10 @@ impl Items {
         };
 
         let item = self.table.item_mut(at);
+        if item.state == ItemState::Standby {
+            let needs_watchdog = base.cx.config.item_at(at).needs_watchdog;
+            item.watchdog = ItemWatchdog::new(needs_watchdog && action == HookAction::Alive);
+        }
         // A hook that is tried again keeps its first reason.
         if reason != Reason::HookFailed || item.state != state {
             item.reason = reason;
@@ -97,7 +103,9 @@ impl Items {
         };
         let id = self.table.hooks.start(at, action);
         self.table.queue.hook_started(at.system, action);
-        self.table.item_mut(at).begin_hook(id, action, base.cx.now);
+        let item = self.table.item_mut(at);
+        item.begin_hook(id, action, base.cx.now);
+        item.watchdog.on_hook_started(action, why, base.cx.config.item_at(at).needs_watchdog, base.cx.now);
 
         let call = HookCall { id, item: at, action, reason: why, timeout, lifetime };
         base.cx.emit(Effect::Hook(call));
@@ -154,6 +162,7 @@ impl Items {
                 // After a success, the requested delay is the interval at which the script wants to
                 // check that the item is still there.
                 item.monitor.on_started(requested_delay);
+                item.watchdog.on_alive_succeeded();
                 // The item is here now, so no probe has to look for it on other hosts any more.
                 self.host.clear_probe_requirement(base, at);
                 self.table.bans.lift(&mut base.cx, at);
@@ -259,13 +268,14 @@ impl Items {
             && (failures >= base.cx.config.systems[at.system].hooks.fall || !base.may_hold(at, now))
     }
 
-    /// Makes an item `Unclean`, and sets the flag that keeps the other servers from taking it.
+    /// Makes an item `Unclean`, and sets the flag that keeps the other servers from taking it. With
+    /// an armed watchdog, its lease does that.
     fn enter_unclean(&mut self, base: &mut LowerLayers, at: ItemRef) {
         self.set_state(base, at, ItemState::Unclean, Reason::HookFailed);
 
         let id = base.cx.item_id(at);
         let me = base.cx.config.me;
-        if base.gossip.unclean_on(&base.cx, id).is_none() {
+        if base.gossip.unclean_on(&base.cx, id).is_none() && !self.table.item(at).watchdog.is_armed() {
             base.gossip.set_flag(&mut base.cx, &base.members, me, Some(id), true);
             self.apply_pending_changes(base);
         }

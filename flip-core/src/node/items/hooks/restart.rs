@@ -67,7 +67,7 @@ impl Items {
         self.lift_bans_of_changed_items(base);
     }
 
-    fn schedule_restart(&mut self, at: ItemRef, restart: Restart) {
+    pub(super) fn schedule_restart(&mut self, at: ItemRef, restart: Restart) {
         let pending = &mut self.table.item_mut(at).hooks.restart;
         *pending = Some(restart).max(*pending);
         self.table.schedule(at);

@@ -51,8 +51,7 @@ impl FormerDefinitions {
     pub(crate) fn on_config(&mut self, base: &mut LowerLayers, old: &Model, new: &Model) {
         let now = base.cx.now;
         let mut record = |item: &ModelItem, is_removed| {
-            let silence_timeout =
-                quarantine_duration(max_requested_lease(old) + item.stop_timeout.unwrap_or_default());
+            let silence_timeout = quarantine_duration(max_requested_lease(old) + item.stop_period());
             let name = item.name.clone();
             let former = FormerItem { name, server: None, is_removed, silence_timeout, seen_at: now };
             if item.policy.isolated == IsolationPolicy::Drop {

@@ -226,11 +226,15 @@ impl Items {
         base.cx.timers.set_earlier(NodeTimer::Lease, base.cx.now + base.leases.tick_interval());
     }
 
-    /// Adapts the leases to items that have become "drop" here, or have ceased to be. `old` is the
-    /// config before, and `to` maps it to the present one.
+    /// Adapts the leases to items that have become "drop" here, or have ceased to be, and to their
+    /// fences. `old` is the config before, and `to` maps it to the present one.
     pub(crate) fn on_isolation_policy(&mut self, base: &mut LowerLayers, old: &Model, to: &IndexMap) {
         for (before, at) in to.modified_items() {
             let position = base.cx.item_index.at(at);
+            if old.item_at(before).needs_watchdog != base.cx.config.item_at(at).needs_watchdog {
+                self.on_fence_changed(base, at);
+            }
+
             let needed_lease = old.item_at(before).policy.isolated == IsolationPolicy::Drop;
             match (needed_lease, base.needs_lease(at)) {
                 (false, true) if self.table.local_state(at) == ItemState::Active => {

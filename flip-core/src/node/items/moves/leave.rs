@@ -78,7 +78,7 @@ impl Items {
             item.state == ItemState::Failing
                 || hooks.on_exit == OnExit::Keep
                 || self.stays_on_host_at_shutdown(base, at)
-                || item.hooks.failures >= hooks.fall
+                || self.has_stop_failed_for_good(base, at)
         })
     }
 }

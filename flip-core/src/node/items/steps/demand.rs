@@ -151,7 +151,7 @@ impl Items {
             needs_lease,
             awaits_lease: needs_lease && !base.leases.lease_allows_holding(&base.cx, at, base.cx.now),
             may_be_taken: self.may_be_taken(base, at),
-            retries_exhausted: item.hooks.failures >= base.cx.config.systems[at.system].hooks.fall,
+            retries_exhausted: self.has_stop_failed_for_good(base, at),
             // `may_return` lets an item that is being released come up again directly. That is
             // ruled out if this node gives the item up after failures, or if another server has it
             // too. It is also ruled out if the network must first be probed for a holder that has

@@ -13,6 +13,7 @@ use crate::config::index_map::IndexMap;
 use crate::node::items::fitness::monitor::MonitorState;
 use crate::node::items::hooks::down_limit::DownLimit;
 use crate::node::items::hooks::restart::Restart;
+use crate::node::items::hooks::watchdog::ItemWatchdog;
 use crate::node::items::host::announce_reports::AnnouncementReport;
 use crate::node::items::moves::duplicate_holders::DuplicateHolder;
 use crate::node::items::moves::holder_probe::HolderProbe;
@@ -32,6 +33,7 @@ pub(crate) struct LocalItem {
     pub(crate) announcement: AnnouncementState,
     pub(crate) drift: DriftState,
     pub(crate) monitor: MonitorState,
+    pub(crate) watchdog: ItemWatchdog,
     /// The server to which the item was assigned before it was assigned here.
     pub(crate) previously_assigned_to: Option<ServerHash>,
     /// Its state has changed since this node started, other than by being found here.
@@ -176,6 +178,7 @@ impl LocalItem {
             announcement: AnnouncementState::default(),
             drift: DriftState { must_rerun_alive: false, stray: false, count: 0, last_at: now },
             monitor: MonitorState::default(),
+            watchdog: ItemWatchdog::default(),
             previously_assigned_to: None,
             has_transitioned: false,
         }
@@ -194,6 +197,7 @@ impl LocalItem {
             announcement,
             drift: _,
             monitor: _,
+            watchdog: _,
             previously_assigned_to: _,
             has_transitioned: _,
         } = self;

@@ -1,0 +1,112 @@
+//! Decides when a host resets itself for an item with `"fence": "watchdog"` (rule R17).
+//!
+//! The driver arms the watchdog before each `alive` hook of such an item, and fails the hook if it
+//! cannot. It keeps the watchdog at [`Items::reset_deadline`], and disarms it when the item is down.
+//!
+//! The item's promises outlast that reset. So a failed stop sets no unclean flag, which would keep
+//! the successor waiting for an operator.
+
+#[cfg(test)]
+mod tests;
+
+use crate::base::event::{ItemState, Reason};
+use crate::base::id::ItemRef;
+use crate::base::time::Time;
+use crate::io::HookAction;
+use crate::node::items::Items;
+use crate::node::items::base::LowerLayers;
+use crate::node::items::hooks::restart::Restart;
+use crate::node::items::steps::next::ItemDemand;
+
+/// What follows for the watchdog from an item's hooks since it last came here.
+#[derive(Clone, Copy, Debug, Default, Hash)]
+pub(crate) struct ItemWatchdog {
+    state: WatchdogState,
+    /// True from the beginning of a restart or an edit until the item is up again.
+    is_restarting: bool,
+    stop_began: Option<Time>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+enum WatchdogState {
+    #[default]
+    Disarmed,
+    /// The item was up before it got its fence, and no `alive` hook has succeeded since.
+    Arming,
+    /// The watchdog covers all that may be up.
+    Armed,
+}
+
+impl ItemWatchdog {
+    /// Returns the state for the first hook of an item. If that cannot arm the watchdog, it starts
+    /// nothing.
+    pub(super) fn new(is_arming: bool) -> Self {
+        let state = if is_arming { WatchdogState::Armed } else { WatchdogState::Disarmed };
+        Self { state, ..Self::default() }
+    }
+
+    pub(crate) fn is_armed(self) -> bool {
+        self.state == WatchdogState::Armed
+    }
+
+    pub(super) fn on_hook_started(&mut self, action: HookAction, why: Reason, is_needed: bool, now: Time) {
+        self.is_restarting |= matches!(why, Reason::Redefined | Reason::Removed);
+        if action == HookAction::Down {
+            self.stop_began.get_or_insert(now);
+        } else if action == HookAction::Alive && is_needed && self.state == WatchdogState::Disarmed {
+            self.state = WatchdogState::Arming;
+        }
+    }
+
+    pub(super) fn on_alive_succeeded(&mut self) {
+        *self = Self::new(self.state != WatchdogState::Disarmed);
+    }
+}
+
+impl Items {
+    /// Returns when this host has to reset itself if the item is still here; none if the item has
+    /// had no lease with a time to stop.
+    pub(crate) fn reset_deadline(&self, base: &LowerLayers, at: ItemRef) -> Option<Time> {
+        let by_lease = base.leases.last_term_with_stop(&base.cx, at)?.reset_deadline()?;
+        let item = self.table.item(at);
+        let failing_since = item.watchdog.stop_began.filter(|_| item.state == ItemState::Unclean);
+
+        Some(match failing_since {
+            Some(began) if self.is_moving_away(base, at) => {
+                by_lease.min(began + base.cx.config.hook_timeout(at.system))
+            }
+            _ => by_lease,
+        })
+    }
+
+    /// Returns whether an item is being stopped for another server's sake. A stop on request, a
+    /// restart and an edit are no reason for a reset.
+    fn is_moving_away(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        let item = self.table.item(at);
+        match self.demand(base, at) {
+            _ if base.members.leaving.is_some() => true,
+            ItemDemand::Gone(_) => false,
+            _ if item.watchdog.is_restarting => base.gossip.is_drained(&base.cx, base.cx.config.me),
+            demand => demand != ItemDemand::Here || item.hooks.giving_up,
+        }
+    }
+
+    /// Follows an edit that has set or removed an item's fence.
+    pub(crate) fn on_fence_changed(&mut self, base: &LowerLayers, at: ItemRef) {
+        let item = self.table.item_mut(at);
+        item.watchdog.state = WatchdogState::Disarmed;
+
+        let is_up = matches!(item.state, ItemState::Acquiring | ItemState::Active);
+        if is_up && base.cx.config.item_at(at).needs_watchdog {
+            self.schedule_restart(at, Restart::InPlace);
+        }
+    }
+
+    /// Returns whether a node that leaves may leave an item behind, because `down` keeps failing.
+    /// With the watchdog it stays until the reset, since its successors would not wait for one that
+    /// has left.
+    pub(crate) fn has_stop_failed_for_good(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        let item = self.table.item(at);
+        item.hooks.failures >= base.cx.config.systems[at.system].hooks.fall && !item.watchdog.is_armed()
+    }
+}

@@ -39,8 +39,8 @@ struct DiskPage {
 #[must_use]
 pub fn encode_file(catalog: &Catalog) -> Vec<u8> {
     let records = catalog.records().map(|(key, record)| (key.clone(), record.clone()));
-    let entries = records.chain(catalog.purged_tombstones()).collect();
-    [MAGIC, &frame(Some(catalog.file()), catalog, entries)].concat()
+    let entries = records.chain(catalog.purged_tombstones());
+    [MAGIC, &encode_frame(Some(catalog.file()), catalog, entries)].concat()
 }
 
 /// Returns a file with one frame that has this content and valid checksums, for fuzzers.
@@ -52,6 +52,14 @@ pub fn file_with_raw_frame(content: &[u8]) -> Vec<u8> {
 /// Returns a frame that adds these changes to a catalog's file.
 #[must_use]
 pub fn frame(file: Option<&FileLayer>, catalog: &Catalog, entries: Vec<CatalogEntry>) -> Vec<u8> {
+    encode_frame(file, catalog, entries.into_iter())
+}
+
+fn encode_frame(
+    file: Option<&FileLayer>,
+    catalog: &Catalog,
+    entries: impl Iterator<Item = CatalogEntry>,
+) -> Vec<u8> {
     let floor = catalog.floor();
     let complete = catalog.is_complete();
     let new_page = |file, entries| DiskPage { file, floor, complete, entries };

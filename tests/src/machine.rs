@@ -157,14 +157,13 @@ impl Machine {
         command.args(["sh", "-c", BOOT, name, &root]).args(shared);
         command.stdin(Stdio::null()).stdout(Stdio::null());
         let process = lab.spawn(command)?;
-        let children = format!("/proc/{0}/task/{0}/children", process.pid());
         let mut init = None;
         until(
             "the machine has a first process",
             LIMIT,
             || name.to_owned(),
             || {
-                init = std::fs::read_to_string(&children).ok().and_then(|text| text.trim().parse().ok());
+                init = only_child(&process);
                 init.is_some()
             },
         );
@@ -184,12 +183,18 @@ impl Machine {
         self.init
     }
 
+    /// Returns false once the machine has shut itself down.
+    #[must_use]
+    pub fn is_on(&self) -> bool {
+        only_child(&self.process) == Some(self.init)
+    }
+
     /// Runs lines of a shell as root, as a user would type them.
     ///
     /// # Errors
-    /// When there is no shell.
+    /// When the machine is off.
     pub fn run(&self, lines: &str) -> anyhow::Result<Output> {
-        let mut command = self.enter();
+        let mut command = self.enter()?;
         // The user is root already, and a small system has no sudo.
         command.args(["sh", "-c", &format!("sudo() {{ \"$@\"; }}\ncd /root\n{lines}")]);
         Ok(command.stdin(Stdio::null()).output()?)
@@ -210,7 +215,7 @@ impl Machine {
     /// # Errors
     /// When it cannot be written.
     pub fn write(&self, path: &str, bytes: &[u8]) -> anyhow::Result<()> {
-        let mut command = self.enter();
+        let mut command = self.enter()?;
         command.args(["sh", "-c", "cat > \"$0\"", path]).stdin(Stdio::piped());
         let mut child = command.spawn()?;
         match child.stdin.take().context("it was asked for")?.write_all(bytes) {
@@ -247,12 +252,20 @@ impl Machine {
         self.process.wait(LIMIT).map(drop)
     }
 
-    fn enter(&self) -> Command {
+    fn enter(&self) -> anyhow::Result<Command> {
+        // The number of a dead process may be that of another one by now, outside the lab.
+        ensure!(self.is_on(), "the machine is off");
+
         let mut command = Command::new("nsenter");
         command.args(["--all", "--target", &self.init.to_string(), "env", "-i"]);
         command.args(["PATH=/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root", "DEBIAN_FRONTEND=noninteractive"]);
-        command
+        Ok(command)
     }
+}
+
+fn only_child(process: &Process) -> Option<u32> {
+    let children = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", process.pid())).ok()?;
+    children.trim().parse().ok()
 }
 
 /// Returns the output of a command, with its errors at the end.

@@ -102,10 +102,6 @@ fn await_command(machine: &Machine, command: &str) {
     until(command, TIMEOUT, || report(machine), succeeds);
 }
 
-fn is_on(machine: &Machine) -> bool {
-    machine.type_in("true").is_ok()
-}
-
 /// Lets a fault hit a holder whose disk is busy. It must be off when the successor writes.
 fn assert_reset_after(fault: impl FnOnce(&Site, &Machine) -> Result<()>) -> Result<()> {
     let site = Site::new(&writer_on_disk())?;
@@ -114,7 +110,7 @@ fn assert_reset_after(fault: impl FnOnce(&Site, &Machine) -> Result<()>) -> Resu
 
     fault(&site, &a)?;
     site.await_writers("ab", &b);
-    assert!(!is_on(&a), "{}", report(&a));
+    assert!(!a.is_on(), "{}", report(&a));
     Ok(())
 }
 
@@ -126,7 +122,7 @@ fn a_planned_move_resets_a_host_that_cannot_unmount_for_the_whole_timeout() -> R
         holder.run("flip drain")?;
         await_command(holder, "flip status | grep 'a resets itself'");
 
-        until("the host is reset", TIMEOUT, || report(holder), || !is_on(holder));
+        until("the host is reset", TIMEOUT, || report(holder), || !holder.is_on());
         assert!(began.elapsed() >= HOOK_TIMEOUT);
         Ok(())
     })
@@ -163,8 +159,8 @@ fn everyday_commands_reset_no_host_and_one_without_a_watchdog_starts_nothing() -
         "flip item restart db",
         "flip item stop db && ! systemctl is-active flip-watchdog && flip item start db",
         "flip item set db db stop_timeout=2s",
-        "flip item set db db fence=none && sleep 1 && ! systemctl is-active flip-watchdog",
-        "flip item set db db fence=watchdog --force",
+        "flip item set db db fence=none && timeout 30 sh -c 'while systemctl is-active flip-watchdog; do sleep 0.1; done' \
+         && flip item set db db fence=watchdog --force",
         "systemctl daemon-reexec && ! systemctl stop flip-watchdog",
         "systemctl kill --kill-who main --signal KILL flip",
         "systemctl stop flip && sleep 7 && systemctl start flip",
@@ -184,7 +180,7 @@ fn everyday_commands_reset_no_host_and_one_without_a_watchdog_starts_nothing() -
 
     // Nothing watches the item without this process.
     b.run("systemctl kill --signal KILL flip-watchdog")?;
-    until("the host is reset", TIMEOUT, || report(&b), || !is_on(&b));
+    until("the host is reset", TIMEOUT, || report(&b), || !b.is_on());
     Ok(())
 }
 

@@ -1,8 +1,8 @@
 //! Runs services on shared disks, whose stops take time, fail or hang, through faults and edits.
 //!
 //! The [referee](super::fleet) counts the users of each disk, and objects to a reset of a machine
-//! whose services would have stopped. This file adds that all is served again after the repairs,
-//! without an operator.
+//! whose services would have stopped. This file adds that all is served again after the repairs.
+//! An operator helps only if an item has been without the watchdog.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -102,6 +102,7 @@ struct ServicesRun {
     workers: usize,
     disks: usize,
     renames: usize,
+    was_unfenced: bool,
 }
 
 impl Mode for ServicesRun {
@@ -117,11 +118,20 @@ impl Mode for ServicesRun {
 
     fn excuse(&self, at: usize, foul: &Foul) -> Option<&'static str> {
         let item = foul.item.as_deref().filter(|_| foul.kind == FoulKind::SecondHolder)?;
+        let rivals = self.fleet.rivals(at, item);
+
+        // Two admins have given one item two new names, one of them without a quorum.
+        let configured = self.items(at);
+        let is_beside_it = |held: &str| held != item && configured.iter().any(|(name, _)| name == held);
+        if rivals.iter().all(|(_, held)| is_beside_it(held)) {
+            return Some("the config gives the disk to two items");
+        }
+
         let is_unfenced_and_stuck = |(other, held): (usize, &str)| {
             let stops = &self.fleet.machines[other].stops;
             stops.overdue.contains(held) && !stops.is_armed_for(held)
         };
-        self.fleet.rivals(at, item).into_iter().all(is_unfenced_and_stuck).then_some("X6")
+        rivals.into_iter().all(is_unfenced_and_stuck).then_some("X6")
     }
 }
 
@@ -130,7 +140,7 @@ impl ServicesRun {
         let mut fleet = Fleet::new(seed, with_timeline);
         let (servers, workers) = *[(3, 2), (3, 3), (5, 3)].choose(&mut fleet.rng).expect("not empty");
         let disks = fleet.rng.random_range(1..=2);
-        let mut run = Self { fleet, workers, disks, renames: 0 };
+        let mut run = Self { fleet, workers, disks, renames: 0, was_unfenced: false };
 
         let mut file = run.draw_file(servers);
         run.fleet.note(None, || file.to_string());
@@ -166,7 +176,9 @@ impl ServicesRun {
     }
 
     fn draw_fence(&mut self) -> &'static str {
-        if self.fleet.rng.random_bool(0.75) { "watchdog" } else { "none" }
+        let is_fenced = self.fleet.rng.random_bool(0.75);
+        self.was_unfenced |= !is_fenced;
+        if is_fenced { "watchdog" } else { "none" }
     }
 
     /// Prefers the machines that hold something.
@@ -253,6 +265,16 @@ impl ServicesRun {
         self.fleet.feed(at, NodeInput::Command { request: 1, command });
     }
 
+    /// Confirms each item that runs nowhere, whether the config still has it or not.
+    fn confirm_released(&mut self) {
+        let first = (0..self.disks).map(|disk| format!("db{disk}"));
+        for item in first.chain((1..=self.renames).map(|count| format!("new{count}"))) {
+            if self.fleet.holders(&item).is_empty() {
+                self.type_command(0, Command::ConfirmReleased { item });
+            }
+        }
+    }
+
     /// Repairs all faults, and waits until each service runs on one machine.
     fn await_recovery(&mut self) {
         self.fleet.heal_network();
@@ -281,6 +303,9 @@ impl ServicesRun {
                 return self
                     .fleet
                     .fail("recovery", format!("all is repaired, but {item} is not served: {hints:?}"));
+            }
+            if self.was_unfenced {
+                self.confirm_released();
             }
             self.fleet.feed(0, NodeInput::ItemCommand { request: 1, item, action: ItemAction::Start });
             (0..self.workers).for_each(|at| self.type_command(at, Command::Undrain { server: name_of(at) }));

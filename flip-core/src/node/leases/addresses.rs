@@ -120,7 +120,7 @@ impl NodeLeases {
         members: &Membership,
         claim: ItemClaim,
     ) -> ClaimDecision {
-        let wait = self.forgotten_holder_wait(cx, &claim);
+        let wait = self.wait_for_stops(cx, &claim);
         if !wait.is_zero() {
             return ClaimDecision::Refused(wait);
         }

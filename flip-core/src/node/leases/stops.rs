@@ -11,10 +11,10 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::base::id::ItemRef;
+use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::{Time, millis};
 use crate::config::{ItemProperty, Model};
 use crate::interface::StateWrite;
@@ -26,6 +26,8 @@ use crate::rules::lease::{
 };
 use crate::wire::voters::StopTerms;
 
+const WITHHELD_RETRY_DELAY: Duration = Duration::from_millis(100);
+
 pub(super) struct StopTimes {
     /// By position, the times of this node's claims. A claim that has never had one has no entry.
     claimed: BTreeMap<usize, ClaimedStop>,
@@ -34,6 +36,8 @@ pub(super) struct StopTimes {
     /// When the promises with such a time end that this voter has forgotten.
     forgotten_until: Time,
     longest_in_config: Duration,
+    /// The items that this voter grants to no new holder, because another item has to stop first.
+    withheld: BTreeSet<ItemId>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -54,6 +58,7 @@ impl StopTimes {
             longest_promise: LongestPromise::new(Duration::ZERO, now),
             forgotten_until: Time::ZERO,
             longest_in_config: config.longest_stop_period(),
+            withheld: BTreeSet::new(),
         }
     }
 
@@ -121,9 +126,15 @@ impl NodeLeases {
     pub(crate) fn last_term_with_stop(&self, cx: &Ctx, at: ItemRef) -> Option<LeaseTerm> {
         let position = cx.item_index.at(at);
         self.stops.claimed.get(&position)?;
-        // After a gap, further grants do not revive the lease.
+        // After a gap, further grants do not revive the lease. A refusal by a voter that has restarted
+        // ends it early, but does not shorten what was promised.
         let held_until = self.held_until(position)?;
-        let until = if cx.now < held_until { self.holder.deadline(position)? } else { held_until };
+        let until = self
+            .holder
+            .deadline(position)
+            .filter(|_| cx.now < held_until)
+            .unwrap_or_default()
+            .max(held_until);
         let stop = Some(self.stops.of_lease(position, until)?);
         Some(LeaseTerm { until, length: self.holder.length(cx.now), stop })
     }
@@ -199,15 +210,26 @@ impl NodeLeases {
         by_config.max(self.stops.forgotten_until)
     }
 
-    /// Returns for how long a holder that this voter has forgotten may still be stopping an item.
-    pub(super) fn forgotten_holder_wait(&self, cx: &Ctx, claim: &ItemClaim) -> Duration {
-        let Some(terms) = claim.stop.filter(|terms| !terms.is_held) else { return Duration::ZERO };
-        if self.voter.skips_quarantine()
+    /// Sets the items that have to wait for the stop of another one (R16).
+    pub(crate) fn withhold(&mut self, items: BTreeSet<ItemId>) {
+        self.stops.withheld = items;
+    }
+
+    /// Returns for how long a new holder has to wait for a stop that no promise for its item covers:
+    /// that of another item, or that of a holder which this voter has forgotten.
+    pub(super) fn wait_for_stops(&self, cx: &Ctx, claim: &ItemClaim) -> Duration {
+        if claim.stop.is_some_and(|terms| terms.is_held)
             || self.voter.promised_to(claim.position, cx.now) == Some(claim.claimant)
         {
             return Duration::ZERO;
         }
+        if self.stops.withheld.contains(&cx.item_index.id(claim.position)) {
+            return WITHHELD_RETRY_DELAY;
+        }
 
+        let Some(terms) = claim.stop.filter(|_| !self.voter.skips_quarantine()) else {
+            return Duration::ZERO;
+        };
         let own = cx.config.item_at(cx.item_index.item(claim.position)).stop_period();
         let by_config = self.first_grant_at() + promise_duration(terms.timeout().max(own));
         by_config.max(self.stops.forgotten_until).since(cx.now)

@@ -2,6 +2,9 @@
 //! or by moving a resource. Leases go by name, and flip does not know what a script runs. So an
 //! item of a script that an edit has added or changed waits for each `drop` item that has lost its
 //! definition, until that no longer runs anywhere.
+//!
+//! Each voter also refuses the leases of the items for which it would wait itself. That stops a
+//! server which has restarted since the edit, or which was cut off when it took the edit.
 
 #[cfg(test)]
 mod tests;
@@ -97,7 +100,12 @@ impl FormerDefinitions {
             self.stopping.entry(id).and_modify(|former| former.is_removed = false);
             self.waiting.insert(id);
         }
+        self.withhold_leases(base);
         base.cx.timers.set(NodeTimer::FormerDefinitions, now);
+    }
+
+    fn withhold_leases(&self, base: &mut LowerLayers) {
+        base.leases.withhold(self.waiting().filter(|id| self.awaited_by(*id).is_some()).collect());
     }
 
     /// Returns another item that has to stop before this one may start.
@@ -140,6 +148,7 @@ impl Items {
         self.former.stopping = stopping;
 
         if self.former.stopping.len() < count {
+            self.former.withhold_leases(base);
             for at in self.former.waiting.iter().filter_map(|id| base.cx.find_item(*id)) {
                 self.table.schedule(at);
             }
@@ -170,11 +179,12 @@ impl Items {
         gossip.other_reporters(cx, id).find(|server| {
             let record = members.view.get(*server);
             let state = published_state(base, *server, id);
+            let is_silent = record.life == Liveness::Down || gossip.current_facts(members, *server).is_none();
             let has_this_config = members.is_config_known(*server) && !members.has_other_config(*server);
 
             match (record.life, state) {
                 (Liveness::Left, _) | (_, None | Some(ItemState::Standby | ItemState::Failing)) => false,
-                (Liveness::Down, _) => cx.now < record.since + former.silence_timeout,
+                _ if is_silent => cx.now < record.since + former.silence_timeout,
                 (_, Some(ItemState::Active)) => former.is_removed || !has_this_config,
                 _ => true,
             }

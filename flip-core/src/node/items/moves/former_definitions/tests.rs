@@ -2,7 +2,7 @@ use crate::io::HookAction;
 use crate::testing::cluster::{SECOND, TestCluster, daemon_files};
 
 const RENAME: &str = r#"[{"remove_item": {"system": "job", "item": "x"}},
-    {"set_item": {"system": "job", "value": {"name": "new", "prefer": "c"}, "new": true}}]"#;
+    {"set_item": {"system": "job", "value": {"name": "new", "prefer": "c", "isolated": "drop"}, "new": true}}]"#;
 const MOVE_RESOURCE: &str = r#"[{"change_item": {"system": "job", "item": "x", "change": {"disk": "none"}}},
     {"set_item": {"system": "job", "value": {"name": "new", "prefer": "c"}, "new": true}}]"#;
 
@@ -56,4 +56,21 @@ fn an_unchanged_item_fails_over_meanwhile() {
     cluster.power_off(1);
     cluster.run(3 * SECOND);
     assert!(has_started(&cluster, "y") && !has_started(&cluster, "new"));
+}
+
+#[test]
+fn the_voters_hold_back_a_server_that_has_restarted_since_the_edit() {
+    let mut cluster = started();
+    cluster.block_hooks();
+    cluster.edit(1, RENAME);
+    cluster.run(SECOND);
+
+    cluster.kill(2);
+    cluster.start(2);
+    cluster.run(8 * SECOND);
+    assert!(!has_started(&cluster, "new"));
+
+    cluster.release_hooks();
+    cluster.run(2 * SECOND);
+    assert_eq!(cluster.holders_of("new").len(), 1);
 }

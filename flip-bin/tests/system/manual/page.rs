@@ -197,7 +197,11 @@ fn parts(text: &str) -> Vec<(usize, Part)> {
             {
                 comment = comment + "\n" + line.trim();
             }
-            parts.push((number, Part::Comment(comment.trim_end_matches("-->").trim().to_owned())));
+            let comment = comment.trim_end_matches("-->").trim();
+            // These enclose a generated table.
+            if !comment.starts_with("made from ") && comment != "end" {
+                parts.push((number, Part::Comment(comment.to_owned())));
+            }
         } else if line.starts_with('#') {
             parts.push((number, Part::Heading(line.trim_start_matches(['#', ' ']).to_owned())));
         }

@@ -173,7 +173,7 @@ fn everyday_commands_reset_no_host_and_one_without_a_watchdog_starts_nothing() -
     }
     assert_eq!(site.writers(), "a");
 
-    b.type_in(&format!("{ARM}; systemctl restart flip"))?;
+    b.type_in(&format!("{ARM}; flip retry db"))?;
     await_command(&voter, "flip status");
     a.type_in("systemctl --no-block reboot")?;
     site.await_writers("ab", &b);

@@ -6,6 +6,7 @@ mod command_line;
 mod file_edits;
 mod orchestrator;
 mod referee;
+mod services;
 mod short_sweep;
 mod slow_links;
 mod snapshots;

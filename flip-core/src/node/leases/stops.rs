@@ -148,7 +148,12 @@ impl NodeLeases {
         changed.retain(|position| {
             let claimed = self.stops.claimed.get(position).copied().unwrap_or_default();
             let wanted = ClaimedStop::wanted(cx, *position);
+            // A stop that has begun for a lost lease keeps its time.
+            let is_lost = claimed.named.is_some()
+                && self.held_until(*position).is_some()
+                && !self.lease_allows_holding(cx, cx.item_index.item(*position), cx.now);
             self.is_claimed(*position)
+                && !is_lost
                 && (claimed.named, claimed.needs_watchdog) != (wanted.named, wanted.needs_watchdog)
         });
         if changed.is_empty() {

@@ -71,8 +71,10 @@ impl Items {
         let item = self.table.item(at);
         let failing_since = item.watchdog.stop_began.filter(|_| item.state == ItemState::Unclean);
 
+        // Once the lease is lost, the stop begins anew with its own time.
+        let is_planned = base.leases.lease_allows_holding(&base.cx, at, base.cx.now);
         Some(match failing_since {
-            Some(began) if self.is_moving_away(base, at) => {
+            Some(began) if is_planned && self.is_moving_away(base, at) => {
                 by_lease.min(began + base.cx.config.hook_timeout(at.system))
             }
             _ => by_lease,

@@ -27,7 +27,9 @@ impl Items {
             && match (item.state, demand) {
                 (ItemState::Standby, ItemDemand::Elsewhere) => !self.assignment.is_stranded(base, at),
                 (ItemState::Active, ItemDemand::Here) => {
-                    !self.situation(base, at).awaits_lease
+                    // A service that outlasts a verdict is here without being assigned.
+                    self.assignment.is_assigned_here(base, at)
+                        && !self.situation(base, at).awaits_lease
                         && !item.announcement.due
                         && base.other_reporters(at).next().is_none()
                 }

@@ -46,3 +46,21 @@ async fn a_member_without_a_state_dir_takes_its_seat_with_it() {
     clusters.pop().unwrap().leave().await.unwrap();
     until(secs(1), "two voters", || clusters[0].health().voters == 2).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_restart_is_survived_long_after_one_of_three_hosts_has_died() {
+    let (net, judge) = (network(1), Judge::default());
+    let mut clusters = join_all((1..=3).map(|n| member(&net, n))).await;
+    judge.shards_on_all(&clusters, 6).await;
+    judge.until_even(6, 3).await;
+
+    net.isolate(clusters.pop().unwrap().me().addr());
+    until(secs(60), "two voters", || clusters[0].health().voters == 2).await;
+    sleep(secs(10)).await;
+
+    clusters.pop();
+    sleep(secs(1)).await;
+    let restarted = member(&net, 2).join().await.unwrap();
+    judge.shards(&restarted, 6).await;
+    judge.until_even(6, 2).await;
+}

@@ -31,9 +31,8 @@ use crate::rules::voters::spread::{FailureDomain, ZONE_FACT};
 /// How often a node looks for members that have stayed away.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns whether a member can be counted on. One that stops in order is `Leaving`, and `Left`
-/// once `forget_after` has passed. One that was declared down is `Down`, and then `Dead`. Without
-/// `forget_after`, a member that is gone for either reason stays `Down`.
+/// Returns whether a member can be counted on. Without `forget_after`, one that has left is `Down`
+/// like one that has died, and stays so.
 pub(super) fn presence(base: &LowerLayers, name: &str) -> Presence {
     let LowerLayers { cx, members, gossip, .. } = base;
     let Some(server) = cx.config.servers.with_id(name) else { return Presence::Staying };
@@ -41,11 +40,12 @@ pub(super) fn presence(base: &LowerLayers, name: &str) -> Presence {
         return if members.is_gone(server) { Presence::Down } else { Presence::Staying };
     }
 
-    let is_overdue = members.is_due_for_removal(cx, server);
-    if members.has_left(server) {
-        if is_overdue { Presence::Left } else { Presence::Leaving }
+    if members.is_due_for_removal(cx, server) {
+        Presence::Gone
+    } else if members.has_left(server) {
+        Presence::Leaving
     } else if members.is_gone(server) {
-        if is_overdue { Presence::Dead } else { Presence::Down }
+        Presence::Down
     } else if gossip.is_departing(cx, members, server) {
         // Only the member itself knows that, and proposes the set without its seat.
         if server == cx.config.me && cx.is_stateless { Presence::LeavingForGood } else { Presence::Leaving }

@@ -58,7 +58,7 @@ impl VoterGoal {
         self.voters.iter().map(String::as_str).filter(|name| current.iter().all(|voter| voter.name != *name))
     }
 
-    /// Returns the voters after the next step, which adds, removes or swaps one voter. `ready`
+    /// Returns the voters after the next step, which as a rule adds, removes or swaps one. `ready`
     /// returns a server as a voter if it is up, has the catalog and can grant leases. Returns none
     /// if there is nothing to do, or if the new set would lack a majority of ready servers.
     pub(crate) fn step(
@@ -77,6 +77,13 @@ impl VoterGoal {
         }
         if let Some(newcomer) = self.candidates(current).find_map(&ready) {
             next.push(newcomer);
+        }
+        // Two voters survive no failure, and either can cause one. So spares join a sole voter in
+        // pairs.
+        if self.is_autoscaled && current.len() == 1 && next.len() == 2 && !self.voters.contains(&next[1].name)
+        {
+            let third = self.candidates(&next).find_map(&ready)?;
+            next.push(third);
         }
 
         // A voter counts towards a majority only if the set names its present disk id, the random
@@ -140,6 +147,13 @@ pub(super) mod tests {
             let step = goal(wanted, spares).step(&voters(current), ready(up));
             assert_eq!(step, next.map(voters), "{current} to {wanted}+{spares} with {up}");
         }
+    }
+
+    #[test]
+    fn an_autoscaled_set_grows_from_one_voter_to_three() {
+        let goal = VoterGoal { is_autoscaled: true, ..goal("", "abc") };
+        assert_eq!(goal.step(&voters("a"), ready("ab")), None);
+        assert_eq!(goal.step(&voters("a"), ready("abc")).map(|next| next.len()), Some(3));
     }
 
     #[test]

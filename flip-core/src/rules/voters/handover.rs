@@ -5,8 +5,8 @@
 //! 2. If the number of voters follows that of the members, unfilled seats above three are given up.
 //! 3. If a voter is stopping, all seats of voters that do not stay are given up, provided that this
 //!    lowers the quorum.
-//! 4. The seats of voters that stop without a state dir, or stopped long ago, are given up in any
-//!    case.
+//! 4. The seats of voters that stop without a state dir, or have been away for long, are given up
+//!    in any case.
 //!
 //! All these seats change at once, so that a server that stops waits for one lease, however many
 //! stop with it. Leases are safe whatever the size of a change, because they need a majority of
@@ -30,13 +30,10 @@ pub(crate) enum Presence {
     Leaving,
     /// It is stopping without a state dir, so it can never vote as this voter again.
     LeavingForGood,
-    /// It shut down cleanly more than `forget_after` ago. That setting says how long a member may
-    /// stay away before it is removed.
-    Left,
     /// It was declared down, and may be back soon.
     Down,
-    /// It has been down for `forget_after`.
-    Dead,
+    /// It has left or died more than `forget_after` ago.
+    Gone,
 }
 
 impl Presence {
@@ -65,12 +62,12 @@ impl VoterGoal {
             self.drop_unfilled_extra_seats(&mut next, &presence);
         }
 
-        // Only a planned stop takes the set below three seats, and failures alone never do.
+        // A voter that is only down keeps its seat, because it may be needed when it is back.
         let is_planned = next.iter().any(|voter| presence(&voter.name).is_leaving());
         if is_planned && majority(count_staying(&next, &presence)) < majority(next.len()) {
             next.retain(|voter| stays(&voter.name));
         }
-        next.retain(|voter| !matches!(presence(&voter.name), Presence::LeavingForGood | Presence::Left));
+        next.retain(|voter| !matches!(presence(&voter.name), Presence::LeavingForGood | Presence::Gone));
 
         // `is_majority` counts a voter only if the closure returns the disk with which that voter
         // got its seat.
@@ -119,12 +116,12 @@ impl VoterGoal {
             Presence::Staying => false,
             Presence::Down => !is_required,
             Presence::Leaving if is_required => count_staying(next, &presence) < AUTO_VOTER_TARGET,
-            Presence::Leaving | Presence::LeavingForGood | Presence::Left | Presence::Dead => true,
+            Presence::Leaving | Presence::LeavingForGood | Presence::Gone => true,
         }
     }
 
     /// Gives up the seats above three that no spare has filled: at once if that lowers the quorum,
-    /// or else once their voters are dead.
+    /// or else once their voters are gone.
     fn drop_unfilled_extra_seats(&self, next: &mut Vec<Voter>, presence: impl Fn(&str) -> Presence) {
         let remaining = count_staying(next, &presence).max(AUTO_VOTER_TARGET);
         let lowers_quorum = majority(remaining) < majority(next.len());
@@ -132,7 +129,7 @@ impl VoterGoal {
         let may_go = |voter: &Voter| match presence(&voter.name) {
             Presence::Staying => false,
             Presence::Leaving | Presence::Down => lowers_quorum && !self.voters.contains(&voter.name),
-            Presence::LeavingForGood | Presence::Left | Presence::Dead => true,
+            Presence::LeavingForGood | Presence::Gone => true,
         };
         while next.len() > AUTO_VOTER_TARGET
             && let Some(seat) = next.iter().position(may_go)
@@ -158,10 +155,10 @@ mod tests {
     use crate::rules::voters::goal::tests::goal;
 
     #[test]
-    fn seats_go_to_spares_and_only_a_planned_stop_gives_them_up() {
+    fn seats_go_to_spares_and_are_given_up_after_a_planned_stop_or_a_long_absence() {
         // The voters, the spares, who must vote, the presence of a, b, c and so on, the voters
         // afterwards. Presence: staying (.), and not ready (?), leaving (l), for good (g),
-        // left (L), down (d), dead (D).
+        // down (d), gone (D).
         let table = [
             ("abc", "d", "", "....", None),
             ("abc", "d", "", "l...", Some("dbc")),
@@ -177,7 +174,6 @@ mod tests {
             ("abc", "", "", "ll.", Some("c")),
             ("abc", "", "", "ll?", None),
             ("abc", "", "", "dl.", Some("c")),
-            ("abc", "", "", "L..", Some("bc")),
             ("ab", "", "", "l.", Some("b")),
             ("abcd", "", "", "l...", Some("bcd")),
             ("abcde", "", "", "l....", None),
@@ -185,8 +181,8 @@ mod tests {
             ("abc", "d", "a", "d...", None),
             ("abc", "", "", "d..", None),
             ("abc", "d", "", "D...", Some("dbc")),
-            ("abc", "", "", "D..", None),
-            ("abcde", "", "", "DD...", None),
+            ("abc", "", "", "D..", Some("bc")),
+            ("abcde", "", "", "DD...", Some("cde")),
             ("abc", "d", "a", "l...", Some("dbc")),
             ("abcde", "f", "a", "l.....", None),
             ("abcde", "f", "a", "D.....", Some("fbcde")),
@@ -207,7 +203,7 @@ mod tests {
             ("abcde", "dd...", Some("cde")),
             ("abcde", "ddd..", Some("cde")),
             ("bcde", "Dd...", Some("cde")),
-            ("cde", "DDD..", None),
+            ("cde", "DDD..", Some("de")),
         ];
         for (current, states, next) in table {
             assert_eq!(hand_over(&goal, current, states), next.map(String::from), "{current} with {states}");
@@ -220,9 +216,8 @@ mod tests {
         let presence = |name: &str| match state(name) {
             b'l' => Presence::Leaving,
             b'g' => Presence::LeavingForGood,
-            b'L' => Presence::Left,
             b'd' => Presence::Down,
-            b'D' => Presence::Dead,
+            b'D' => Presence::Gone,
             _ => Presence::Staying,
         };
         let ready = |name: &str| matches!(state(name), b'.' | b'l').then(|| voters(name).remove(0));

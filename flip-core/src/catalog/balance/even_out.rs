@@ -95,13 +95,17 @@ impl<S: BalanceSource> Round<'_, S> {
 
     /// Returns how many items a member with this load may take from others in this round.
     fn room(&self, member: usize, load: usize) -> usize {
+        let is_established = |other: &usize| self.source.stage(*other) == MemberStage::Established;
         match self.source.stage(member) {
             MemberStage::Probation => {
                 let is_barred = self.source.is_suspect(member) || self.source.has_lost_too_many(member);
                 usize::from(load == 0 && !is_barred)
             }
-            MemberStage::AwaitingHandover => 0,
-            MemberStage::Newcomer | MemberStage::Replacement => load.max(1) * (NEWCOMER_GROWTH - 1),
+            // No predecessor will hand over the items of a system that is new in this release.
+            MemberStage::AwaitingHandover if self.members.iter().any(is_established) => 0,
+            MemberStage::AwaitingHandover | MemberStage::Newcomer | MemberStage::Replacement => {
+                load.max(1) * (NEWCOMER_GROWTH - 1)
+            }
             MemberStage::Established => usize::MAX,
         }
     }

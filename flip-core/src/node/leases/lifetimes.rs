@@ -25,7 +25,33 @@ use crate::node::leases::{KernelLifetime, MembershipSummary, NodeLeases};
 use crate::node::membership::Membership;
 use crate::rules::lease::{MIN_UNFENCED_LEASE_TTL, fenced_lifetime, lifetime};
 
+/// A round of refreshes, with what it has depended on.
+#[derive(Clone, Copy)]
+pub(crate) struct FinishedRound {
+    /// When time alone makes another refresh due.
+    pub(crate) next: Option<Time>,
+    at: Time,
+    shared_deadline: Time,
+    lease: Duration,
+}
+
 impl NodeLeases {
+    /// Returns the last round of refreshes if another one would find nothing to do.
+    pub(crate) fn current_refresh_round(&self, now: Time) -> Option<FinishedRound> {
+        self.last_refresh_round.filter(|round| {
+            let is_unchanged = self.shared.detached().is_empty()
+                && (round.shared_deadline, round.lease) == (self.shared.until(), self.lease);
+            // One slow voter can hold the shared deadline back, while other leases grow.
+            let is_recent = now < round.at + self.lease / 4;
+            is_unchanged && is_recent && round.next.is_none_or(|next| now < next)
+        })
+    }
+
+    pub(crate) fn finish_refresh_round(&mut self, now: Time, next: Option<Time>) {
+        self.last_refresh_round =
+            Some(FinishedRound { next, at: now, shared_deadline: self.shared.until(), lease: self.lease });
+    }
+
     /// Returns the lifetime for an alive hook; none if the lease is missing or ends too soon for
     /// one.
     pub(crate) fn hook_lifetime(
@@ -103,6 +129,7 @@ impl NodeLeases {
             MembershipSummary { has_quorum: members.has_quorum, view_digest: members.view.digest() };
         if self.last_membership != membership {
             self.last_membership = membership;
+            self.last_refresh_round = None;
             cx.timers.set_earlier(NodeTimer::Lease, cx.now + self.tick_interval());
         }
     }
@@ -110,6 +137,7 @@ impl NodeLeases {
     /// Records the lifetime that a hook gives an address, and schedules its first refresh.
     pub(crate) fn record_hook_lifetime(&mut self, cx: &mut Ctx, at: ItemRef, given: Lifetime) {
         self.set_lifetime(cx, at, given);
+        self.last_refresh_round = None;
         cx.timers.set_earlier(NodeTimer::Lease, cx.now + self.tick_interval());
     }
 

@@ -112,6 +112,8 @@ pub(crate) struct NodeLeases {
     /// present config, which may have changed since.
     pub(crate) refreshes: BTreeMap<u64, Vec<(usize, ItemRef)>>,
     next_refresh_id: u64,
+    /// None after anything that may make a refresh due.
+    last_refresh_round: Option<lifetimes::FinishedRound>,
     /// The length of the leases that this node asks for; see [`length`].
     pub(crate) lease: Duration,
     /// How many commands of each item run here (`flip run`), for the operator.
@@ -164,6 +166,7 @@ impl NodeLeases {
             heartbeats_expected: BTreeMap::new(),
             pending_releases: Vec::new(),
             kernel_lifetimes: BTreeMap::new(),
+            last_refresh_round: None,
             reported_as_held: BTreeSet::new(),
             first_lease_deadlines: BTreeMap::new(),
             next_expiry: None,

@@ -70,6 +70,7 @@ impl NodeLeases {
             next_expiry: _,
             refreshes,
             next_refresh_id: _,
+            last_refresh_round,
             lease: _,
             commands: _,
             leftover_commands_until: _,
@@ -85,6 +86,8 @@ impl NodeLeases {
             token_counter: _,
             deferred_votes: _,
         } = self;
+
+        *last_refresh_round = None;
 
         // This set only caches which systems have passed the check in `versions`, so it is dropped,
         // and the next claim repeats the check.

@@ -30,8 +30,13 @@ impl Items {
     /// expire if this daemon dies. Returns when the next one may be due; none if time alone makes
     /// none due.
     pub(crate) fn refresh_addresses(&mut self, base: &mut LowerLayers) -> Option<Time> {
+        if let Some(last) = base.leases.current_refresh_round(base.cx.now) {
+            return last.next;
+        }
+
         let mut round = self.find_due_refreshes(base);
         round.defer_excess(base.leases.tick_interval(), base.cx.now);
+        base.leases.finish_refresh_round(base.cx.now, round.next);
 
         // One call gives the same lifetime to items of one system.
         let mut calls: BTreeMap<(usize, u32, Option<Time>), Vec<usize>> = BTreeMap::new();

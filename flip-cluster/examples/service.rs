@@ -116,9 +116,12 @@ async fn forward(owner: Member, request: &Parts, body: &str) -> Result<Response,
     Ok(response.map(Body::new))
 }
 
-async fn ready() -> StatusCode {
-    let is_ready = SHOP.get().is_some_and(|shop| shop.cluster.health().is_ready);
-    if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
+async fn ready() -> Result<(), (StatusCode, String)> {
+    let why_not = match SHOP.get() {
+        Some(shop) => shop.cluster.health().not_ready.map(|why| why.to_string()),
+        None => Some("is joining the cluster".to_owned()),
+    };
+    why_not.map_or(Ok(()), |why| Err((StatusCode::SERVICE_UNAVAILABLE, why)))
 }
 
 async fn metrics() -> Result<String, StatusCode> {

@@ -60,7 +60,8 @@ impl Cluster {
     }
 
     /// Starts a cluster of this process alone, for a laptop or a test. It opens no socket, so there
-    /// is no other member to wait for, and its handlers start at once.
+    /// is no other member to wait for, and its handlers start at once. It runs as a task of the
+    /// caller's runtime, so it follows paused time. A breakpoint ends no lease.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -72,7 +73,7 @@ impl Cluster {
     /// ```
     ///
     /// # Errors
-    /// If its thread cannot be started.
+    /// If the system has no random bytes.
     ///
     /// # Panics
     /// Outside of a tokio runtime.

@@ -93,6 +93,35 @@ impl Cluster {
         self.system(name).run_infallible(handler).await
     }
 
+    /// Like [`Cluster::singleton`], for a handler that uses `?`. If it keeps failing,
+    /// [another member leads](crate::SystemBuilder::run).
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), flip::Error> {
+    /// # let cluster = flip::Cluster::local().await?;
+    /// let billing = cluster.try_singleton("billing", |lease| async move {
+    ///     let batch: u32 = "100".parse()?;
+    ///     println!("billing {batch} orders with token {}", lease.token());
+    ///     lease.revoked().await;
+    ///     Ok(())
+    /// });
+    /// # billing.await?; cluster.leave().await }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Cluster::spread`].
+    pub async fn try_singleton<F>(
+        &self,
+        name: &str,
+        handler: impl Fn(Lease<String>) -> F + Send + Sync + 'static,
+    ) -> Result<System<String>, Error>
+    where
+        F: Future<Output = Result<(), Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
+    {
+        self.system(name).run(handler).await
+    }
+
     /// Like [`Cluster::spread`], for `count` shards. [`System::owner_of`] finds the owner of a key.
     ///
     /// # Errors

@@ -1,5 +1,9 @@
 //! The health of this member.
 
+use std::fmt;
+
+use flip_core::internal::ProgramWait;
+
 /// The state of this member at one moment, from [`Cluster::health`](crate::Cluster::health).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -13,11 +17,15 @@ pub struct Health {
     ///   enough, because it gets its share from the next member that leaves.
     /// - It fails no item, except those that fail on another member too.
     ///
+    /// A member whose share is no item, as with only a singleton, is ready without a trial.
+    ///
     /// Later failures end that only if it serves no item at all, while another member serves one
     /// that it has failed.
     ///
     /// Do not use it for a liveness probe: a restart does not bring a quorum back.
     pub is_ready: bool,
+    /// Why `is_ready` is false. Its text suits the body of a probe's answer.
+    pub not_ready: Option<NotReady>,
     /// True if a majority of the voters answers.
     pub has_quorum: bool,
     /// How many members vote.
@@ -32,6 +40,70 @@ pub struct Health {
 
 impl Health {
     /// The health of a process that is not in the cluster.
-    pub(crate) const OUTSIDE: Self =
-        Self { is_ready: false, has_quorum: false, voters: 0, voters_up: 0, starting: 0, failing: 0 };
+    pub(crate) const OUTSIDE: Self = Self {
+        is_ready: false,
+        not_ready: Some(NotReady::NoMember),
+        has_quorum: false,
+        voters: 0,
+        voters_up: 0,
+        starting: 0,
+        failing: 0,
+    };
+}
+
+/// Why a member is not ready. Of several reasons, it is the first in this list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum NotReady {
+    /// This process is leaving the cluster, or has left it.
+    NoMember,
+    /// No majority of the voters answers.
+    NoQuorum,
+    /// The [watchdog](crate::Builder::watchdog) finds the runtime blocked.
+    RuntimeBlocked,
+    /// A handler has failed here. The log has its error.
+    #[non_exhaustive]
+    FailedItem {
+        /// The item's system.
+        system: String,
+        /// The item.
+        item: String,
+    },
+    /// This member has not yet served its share of a system for 2 s.
+    #[non_exhaustive]
+    TooFewItems {
+        /// The system.
+        system: String,
+        /// How many of its items count as served.
+        served: usize,
+        /// How many have to.
+        share: usize,
+    },
+    /// The program may still declare a system.
+    Declaring,
+}
+
+impl NotReady {
+    pub(crate) fn of_program(wait: &ProgramWait) -> Self {
+        match wait.clone() {
+            ProgramWait::Declarations => Self::Declaring,
+            ProgramWait::FailedItem { system, item } => Self::FailedItem { system, item },
+            ProgramWait::Share { system, served, share } => Self::TooFewItems { system, served, share },
+        }
+    }
+}
+
+impl fmt::Display for NotReady {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NoMember => f.write_str("this process is leaving the cluster, or has left it"),
+            Self::NoQuorum => f.write_str("no majority of the voters answers"),
+            Self::RuntimeBlocked => f.write_str("the runtime is blocked"),
+            Self::FailedItem { system, item } => write!(f, "the handler of {system}/{item} has failed"),
+            Self::TooFewItems { system, served, share } => {
+                write!(f, "serves {served} of the {share} items that are its share of {system}")
+            }
+            Self::Declaring => f.write_str("waits for the program to declare further systems"),
+        }
+    }
 }

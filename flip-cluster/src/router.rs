@@ -55,7 +55,7 @@ impl<T: Item, S> Router<T, S> {
     /// it in a [`timeout`].
     ///
     /// # Errors
-    /// If this process is no longer a member.
+    /// As [`System::wait_for_owner`].
     pub async fn route<R, E: Display, Here, Forward>(
         &self,
         item: &T,

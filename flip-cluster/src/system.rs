@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use flip_core::catalog::Edit;
 use flip_core::internal::Model;
-use flip_core::internal::{Declaration, DeclarationKind, EditScope, check_system_names};
+use flip_core::internal::{Declaration, DeclarationKind, EditScope, check_system_names, is_shard_of};
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -108,7 +108,7 @@ impl<T: Item> System<T> {
     /// so wrap it in a [`timeout`](tokio::time::timeout). Cancel safe.
     ///
     /// # Errors
-    /// If this process is no longer a member.
+    /// If this process is no longer a member, or the system has no such shard.
     pub async fn wait_for_owner(&self, item: &T) -> Result<Member, Error> {
         self.wait_for_owner_except(item, None).await
     }
@@ -119,6 +119,11 @@ impl<T: Item> System<T> {
         except: Option<&Member>,
     ) -> Result<Member, Error> {
         let name = item.to_string();
+        if self.kind == DeclarationKind::Shards && !is_shard_of(&name, self.count) {
+            let last = self.count - 1;
+            return Err(Error::invalid(format!("{} has no shard {name}, only 0 to {last}", self.name)));
+        }
+
         let mut changes = self.owners_changed.clone();
         loop {
             changes.mark_unchanged();

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::internal::DeclarationKind;
+use tokio::sync::Semaphore;
 
 use crate::agent::{AgentRef, Handler, HandlerLimits};
 use crate::cluster::Cluster;
@@ -31,6 +32,7 @@ pub struct SystemBuilder<T> {
     kind: DeclarationKind,
     items: Vec<T>,
     limits: HandlerLimits,
+    max_loads: usize,
     replaces: Option<String>,
 }
 
@@ -63,6 +65,7 @@ impl Cluster {
             kind: DeclarationKind::Singleton,
             items: vec![name.to_owned()],
             limits: HandlerLimits::default(),
+            max_loads: usize::MAX,
             replaces: None,
         }
     }
@@ -82,8 +85,8 @@ impl SystemBuilder<String> {
     fn with_items<T>(self, kind: DeclarationKind, items: impl IntoIterator<Item = T>) -> SystemBuilder<T> {
         // One more than the limit is enough to report it.
         let items = items.into_iter().take(MAX_ITEMS + 1).collect();
-        let Self { agent, name, limits, replaces, .. } = self;
-        SystemBuilder { agent, name, kind, items, limits, replaces }
+        let Self { agent, name, limits, max_loads, replaces, .. } = self;
+        SystemBuilder { agent, name, kind, items, limits, max_loads, replaces }
     }
 }
 
@@ -105,6 +108,13 @@ impl<T: Item> SystemBuilder<T> {
     /// removed or moved during its warm-up is revoked when that has ended.
     pub const fn warm_up(mut self, limit: Duration) -> Self {
         self.limits.warm_up = Some(limit);
+        self
+    }
+
+    /// Lets [`serve`](Self::serve) run at most `count` loads of this system at a time, as to spare a
+    /// database. By default, loads wait only while this process is short of processor time.
+    pub const fn max_loads(mut self, count: usize) -> Self {
+        self.max_loads = count;
         self
     }
 
@@ -155,7 +165,10 @@ impl<T: Item> SystemBuilder<T> {
 
     /// Like [`run`](Self::run), for items that have a state in memory, to which the [`Router`]
     /// leads each request. `load` makes that state, within the [`warm_up`](Self::warm_up), which is
-    /// a minute by default. When the item has to move, `save` gets the state after the last request
+    /// a minute by default and counts from the start of the load. Loads wait for each other while
+    /// the process is short of processor time, or above [`max_loads`](Self::max_loads).
+    ///
+    /// When the item has to move, `save` gets the state after the last request
     /// has dropped it. If the lease runs out, the state is only dropped.
     ///
     /// # Errors
@@ -173,13 +186,24 @@ impl<T: Item> SystemBuilder<T> {
         E: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
         self.limits.warm_up.get_or_insert(DEFAULT_LOAD_TIMEOUT);
-        let (open, save) = (Arc::new(OpenItems::default()), Arc::new(save));
+        self.limits.queues_loads = true;
+        let slots = Semaphore::new(self.max_loads.min(Semaphore::MAX_PERMITS));
+        let open = Arc::new(OpenItems::default());
 
-        let for_handlers = Arc::clone(&open);
+        let shared = Arc::new((Arc::clone(&open), slots, load, save));
         let handler = move |lease: Lease<T>| {
-            let (open, loading, save) = (Arc::clone(&for_handlers), load(lease.clone()), Arc::clone(&save));
+            let shared = Arc::clone(&shared);
             async move {
-                let state = loading.await.map_err(Into::<BoxError>::into)?;
+                let (open, slots, load, save) = &*shared;
+                let wait_for_turn = async { slots.acquire().await.ok().zip(lease.grant.load_permit().await) };
+                let turn = tokio::select! {
+                    biased;
+                    () = lease.revoked() => return Ok(()),
+                    Some(turn) = wait_for_turn => turn,
+                };
+                let state = load(lease.clone()).await.map_err(Into::<BoxError>::into)?;
+                drop(turn);
+
                 let state = open.serve_until_revoked(lease.clone(), state).await;
                 save(lease, state).await.map_err(Into::<BoxError>::into)
             }
@@ -215,7 +239,12 @@ impl<T: Item> SystemBuilder<T> {
     }
 
     async fn declare(self, handler: Option<Handler>) -> Result<System<T>, Error> {
-        let Self { agent, name, kind, items, limits, replaces } = self;
+        let Self { agent, name, kind, items, limits, max_loads, replaces } = self;
+        if max_loads == 0 || (max_loads < usize::MAX && handler.is_some() && !limits.queues_loads) {
+            return Err(Error::invalid(format!(
+                "`max_loads` of {name} has to be 1 or more, and needs `serve`"
+            )));
+        }
         if replaces.as_ref() == Some(&name) {
             return Err(Error::invalid(format!(
                 "{name} cannot replace itself; give the new version a new name"

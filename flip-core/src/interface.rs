@@ -188,6 +188,18 @@ pub enum ChangeMode {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProgramSystems(pub BTreeMap<String, SystemRole>);
 
+/// What a program has yet to do before it is ready.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum ProgramWait {
+    /// It may still declare a system.
+    #[default]
+    Declarations,
+    /// The handler of this item has failed.
+    FailedItem { system: String, item: String },
+    /// It serves too few items of this system.
+    Share { system: String, served: usize, share: usize },
+}
+
 /// A program's part in a system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SystemRole {

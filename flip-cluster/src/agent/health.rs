@@ -9,7 +9,7 @@ use flip_core::Node;
 use flip_core::internal::counters::VoterCount;
 
 use super::Agent;
-use crate::health::Health;
+use crate::health::{Health, NotReady};
 
 impl Agent {
     /// Records whether this member is isolated. That is polled, because no event reports that a
@@ -28,9 +28,19 @@ impl Agent {
     }
 
     pub(super) fn publish_health(&self, node: &Node, voters: VoterCount) {
-        let may_serve = !node.is_leaving() && !self.is_runtime_blocked();
+        let not_ready = if node.is_leaving() {
+            Some(NotReady::NoMember)
+        } else if !voters.has_quorum {
+            Some(NotReady::NoQuorum)
+        } else if self.is_runtime_blocked() {
+            Some(NotReady::RuntimeBlocked)
+        } else {
+            node.program_wait().map(NotReady::of_program)
+        };
+
         let health = Health {
-            is_ready: voters.has_quorum && may_serve && node.is_program_ready(),
+            is_ready: not_ready.is_none(),
+            not_ready,
             has_quorum: voters.has_quorum,
             voters: voters.all,
             voters_up: voters.up,

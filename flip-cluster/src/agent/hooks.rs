@@ -12,17 +12,19 @@
 //! | `down` succeeds | it has ended, in whatever way |
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use flip_core::event::{Event, ItemState, Reason};
 use flip_core::id::{ItemId, ItemRef};
 use flip_core::internal::Model;
 use flip_core::internal::{NodeInput, is_shard_of};
 use flip_core::{HookAction, HookCall, Node, Time};
+use flip_runtime::clock;
 use flip_runtime::driver::Driver;
 
 use super::Agent;
+use super::loads::Turn;
 use super::task::HandlerTask;
-use super::warm_ups::WarmUp;
 use crate::error::{Error, ErrorKind, ErrorSource, HandlerError};
 use crate::lease::{HandlerEvent, HandlerReport};
 
@@ -82,7 +84,10 @@ impl Agent {
         let mut grant = self.handlers.new_grant(node, item, token, Arc::clone(&self.env));
         if let Some(limit) = declared.limits.warm_up {
             grant.require_warm_up();
-            self.warm_ups.insert(item, WarmUp::new(limit, self.env.now()));
+            self.warm_ups.insert(item, limit);
+            if !declared.limits.queues_loads {
+                self.warm_ups.start_clock(item, self.env.now());
+            }
         }
 
         let task =
@@ -156,6 +161,7 @@ impl Agent {
             }
 
             match event {
+                HandlerEvent::WantsToLoad(reply) => self.loads.push(item, reply),
                 HandlerEvent::Ready => self.end_warm_up(driver, item),
                 HandlerEvent::Failed(error) => self.report_failure(driver, item, &error),
                 HandlerEvent::Resigned => {
@@ -187,6 +193,19 @@ impl Agent {
         driver.deliver_batch(self, results);
     }
 
+    /// Lets waiting loads begin. Returns when to call it again.
+    pub(super) fn start_loads(&mut self, now: Time) -> Option<Time> {
+        if self.loads.is_empty() {
+            return None;
+        }
+
+        let cpu_time = if self.env.has_virtual_clock() { Duration::ZERO } else { clock::thread_cpu_time() };
+        for item in self.loads.start_loads(Turn { at: now, cpu_time }) {
+            self.warm_ups.start_clock(item, now);
+        }
+        self.loads.next_turn()
+    }
+
     /// Fails the warm-ups whose time is over. Returns when to call it again.
     pub(super) fn expire_warm_ups(&mut self, driver: &mut Driver, now: Time) -> Option<Time> {
         for (item, limit) in self.warm_ups.take_expired(now) {
@@ -196,9 +215,11 @@ impl Agent {
     }
 
     fn report_failure(&mut self, driver: &mut Driver, item: ItemId, error: &HandlerError) {
-        tracing::warn!("the handler of {} {error}", full_name(&driver.node, item));
         if let Some(at) = driver.node.item_ref(item) {
-            self.metrics.count_failure(&driver.node.model().systems[at.system].name);
+            let system = &driver.node.model().systems[at.system].name;
+            let text = format!("the handler of {} {error}", full_name(&driver.node, item));
+            self.log.handler_failed(system, &text, self.env.now());
+            self.metrics.count_failure(system);
         }
 
         let why = format!("the handler {error}");

@@ -2,7 +2,7 @@
 //! its commands, which a program does not have.
 
 use flip_core::Node;
-use flip_core::event::{Event, ItemState};
+use flip_core::event::{Event, ItemState, Transport};
 use flip_core::internal::{JOIN_ACTION, Model};
 use flip_core::record::{EventLevel, Record};
 
@@ -98,6 +98,10 @@ fn library_wording(event: &Event) -> Option<(EventLevel, &'static str)> {
         }
         Event::ConfigDiffers { .. } => {
             (Error, "member lacks recent changes of the members or systems; check its log for write errors")
+        }
+        // A process that waits to join does the same. If UDP is blocked, `Transport::Udp` follows.
+        Event::Transport { transport: Transport::UdpOrRefused, blocked: true, .. } => {
+            (Info, "member accepts connections but does not answer; if that lasts, see its log")
         }
         Event::Outcast | Event::Outside => (Warning, "the cluster has removed this member: its leases end"),
         // Two clusters were started separately and have met. Their members merge them by

@@ -20,6 +20,7 @@ mod health;
 mod hooks;
 mod identity;
 mod lifecycle;
+mod loads;
 mod log;
 mod metrics;
 mod owners;
@@ -54,6 +55,8 @@ use tokio::task::JoinSet;
 pub(crate) use self::handle::{AgentHandle, AgentRef};
 use self::handlers::RunningHandlers;
 use self::hooks::{HookProgress, Release, UnfinishedHandlers, hook_done, item_id};
+pub(crate) use self::loads::LoadPermit;
+use self::loads::LoadQueue;
 use self::metrics::Metrics;
 pub(crate) use self::owners::OwnerSnapshot;
 pub(crate) use self::settings::Settings;
@@ -135,6 +138,7 @@ struct Agent {
     handlers: RunningHandlers,
     /// The handlers that have started, and have not reported yet that they are ready.
     warm_ups: WarmUps,
+    loads: LoadQueue,
     /// One task for each revoked handler, which waits until that handler has ended.
     releases: JoinSet<Release>,
     /// The items whose handlers have resigned, until they are released.
@@ -180,6 +184,7 @@ impl Agent {
             unserved: BTreeSet::new(),
             handlers: RunningHandlers::default(),
             warm_ups: WarmUps::default(),
+            loads: LoadQueue::default(),
             releases: JoinSet::new(),
             resigned: BTreeSet::new(),
             failing: BTreeSet::new(),
@@ -220,6 +225,7 @@ impl Agent {
         self.handlers = RunningHandlers::default();
         self.snapshot = SnapshotState::default();
         self.warm_ups = WarmUps::default();
+        self.loads = LoadQueue::default();
         self.releases = JoinSet::new();
         self.resigned.clear();
         self.failing.clear();
@@ -384,6 +390,7 @@ impl EffectHandler for Agent {
     fn end_turn(&mut self, driver: &mut Driver) -> Option<Time> {
         let now = self.env.now();
         let next_probe = self.poll_watchdog(now);
+        let next_loads = self.start_loads(now);
         let next_expiry = self.expire_warm_ups(driver, now);
         if std::mem::take(&mut self.systems_changed) {
             self.report_unserved_systems(driver);
@@ -407,7 +414,7 @@ impl EffectHandler for Agent {
             instrumentation.on_turn_end(node);
         }
 
-        [next_probe, next_expiry, next_renewal, next_snapshot].into_iter().flatten().min()
+        [next_probe, next_loads, next_expiry, next_renewal, next_snapshot].into_iter().flatten().min()
     }
 
     fn grace_period(&self) -> Duration {

@@ -49,6 +49,8 @@ impl SystemView {
 pub(crate) struct HandlerLimits {
     pub(crate) grace: Option<Duration>,
     pub(crate) warm_up: Option<Duration>,
+    /// True if a handler waits for its turn before it loads. Its warm-up counts from then.
+    pub(crate) queues_loads: bool,
     /// True if `leave` fails when a handler fails or is dropped. Otherwise that is only logged.
     pub(crate) must_finish: bool,
 }

@@ -15,17 +15,12 @@ use flip_core::id::ItemId;
 use super::hooks::HookProgress;
 use crate::error::HandlerError;
 
-pub(super) struct WarmUp {
+struct WarmUp {
     limit: Duration,
-    deadline: Time,
+    /// None while its first load waits for its turn.
+    deadline: Option<Time>,
     /// The node's `alive` hook. None while the node pauses after a failure.
     hook: Option<u64>,
-}
-
-impl WarmUp {
-    pub(super) fn new(limit: Duration, now: Time) -> Self {
-        Self { limit, deadline: now + limit, hook: None }
-    }
 }
 
 #[derive(Default)]
@@ -39,9 +34,16 @@ pub(super) struct WarmUps {
 }
 
 impl WarmUps {
-    pub(super) fn insert(&mut self, item: ItemId, warm_up: WarmUp) {
-        self.deadlines.insert((warm_up.deadline, item));
-        self.by_item.insert(item, warm_up);
+    pub(super) fn insert(&mut self, item: ItemId, limit: Duration) {
+        self.by_item.insert(item, WarmUp { limit, deadline: None, hook: None });
+    }
+
+    /// Lets the limit count from now, unless it counts already.
+    pub(super) fn start_clock(&mut self, item: ItemId, now: Time) {
+        if let Some(warm_up) = self.by_item.get_mut(&item).filter(|warm_up| warm_up.deadline.is_none()) {
+            warm_up.deadline = Some(now + warm_up.limit);
+            self.deadlines.insert((now + warm_up.limit, item));
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -58,7 +60,7 @@ impl WarmUps {
         let Some(warm_up) = self.by_item.get_mut(&item) else { return HookProgress::Done(Ok(())) };
 
         // The limit covers all attempts under one lease.
-        let has_expired = !self.deadlines.contains(&(warm_up.deadline, item));
+        let has_expired = warm_up.deadline.is_some_and(|at| !self.deadlines.contains(&(at, item)));
         if has_expired {
             return HookProgress::Done(Err(format!(
                 "the handler {}",
@@ -81,8 +83,9 @@ impl WarmUps {
     /// Ends the warm-up of an item. Returns the hook that waits for it.
     pub(super) fn finish(&mut self, item: ItemId) -> Option<u64> {
         let hook = self.detach_hook(item);
-        let warm_up = self.by_item.remove(&item)?;
-        self.deadlines.remove(&(warm_up.deadline, item));
+        if let Some(deadline) = self.by_item.remove(&item)?.deadline {
+            self.deadlines.remove(&(deadline, item));
+        }
         hook
     }
 

@@ -11,8 +11,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use flip_core::Time;
 use flip_core::id::ItemId;
 use flip_runtime::environment::Environment;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::agent::LoadPermit;
 use crate::error::HandlerError;
 
 /// The state of a lease, which the node's thread shares with the handler.
@@ -81,6 +82,13 @@ impl Grant {
         }
     }
 
+    /// Waits until the handler may load its item. Returns none if the lease is over.
+    pub(crate) async fn load_permit(&self) -> Option<LoadPermit> {
+        let (reply, permit) = oneshot::channel();
+        self.report(HandlerEvent::WantsToLoad(reply));
+        permit.await.ok()
+    }
+
     /// Sets the lease's own expiry, and whether the shared one counts for it too.
     pub(crate) fn renew(&self, until: Time, is_shared: bool) {
         self.until.store(until.as_nanos(), Ordering::Release);
@@ -145,6 +153,7 @@ pub(crate) struct SharedLeaseState {
 
 /// The news of a handler, for the agent.
 pub(crate) enum HandlerEvent {
+    WantsToLoad(oneshot::Sender<LoadPermit>),
     Ready,
     Resigned,
     Failed(HandlerError),

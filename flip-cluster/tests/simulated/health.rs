@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use flip::{Change, Cluster, Profile};
+use flip::{Change, Cluster, NotReady, Profile};
 use tokio::time::{sleep, timeout};
 
 use crate::support::{Judge, Warnings, join_all, member, network, secs, until};
@@ -26,6 +26,8 @@ async fn a_member_is_ready_from_its_first_share_until_it_is_cut_off_or_leaves() 
 
     let new = member(&net, 4).join().await.unwrap();
     judge.shards(&new, 12).await;
+    let why = || new.health().not_ready.unwrap().to_string();
+    until(secs(2), "it says why", || why() == "serves 0 of the 3 items that are its share of carts").await;
     until(secs(30), "it is ready", || new.health().is_ready).await;
     assert_eq!(judge.loads()["m4"], 3);
     assert!(all.iter().all(|cluster| cluster.health().is_ready));
@@ -34,6 +36,7 @@ async fn a_member_is_ready_from_its_first_share_until_it_is_cut_off_or_leaves() 
     until(secs(2), "it notices the cut", || !all[0].health().has_quorum).await;
     let health = all[0].health();
     assert_eq!((health.is_ready, health.voters, health.voters_up), (false, 3, 1));
+    assert_eq!(health.not_ready, Some(NotReady::NoQuorum));
 
     new.leave().await.unwrap();
     assert!(!new.health().is_ready && new.metrics().await.is_err());

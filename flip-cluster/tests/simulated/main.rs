@@ -6,6 +6,7 @@ mod handlers;
 mod health;
 mod members;
 mod one_cluster;
+mod replicas;
 mod rollouts;
 mod router;
 mod scale;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flip::test::Network;
-use flip::{Cluster, Lease, Shard, System};
+use flip::{Cluster, Lease, NotReady, Shard, System};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{Warnings, join_all, member, network, secs, until};
@@ -207,11 +207,17 @@ async fn a_new_pod_costs_three_shards_while_nothing_can_be_loaded() {
         let release = Release { has_warm_up, fails: |_| IS_DATABASE_DOWN.load(Ordering::Relaxed) };
         let mut shop = Deployment::new(seed, 3, 48, release).await;
 
+        let warnings = Warnings::collect();
         IS_DATABASE_DOWN.store(true, Ordering::Relaxed);
         assert!(!shop.add(release).await);
         sleep(secs(120)).await;
         let interrupted = shop.starts.lock().unwrap().len();
         assert_eq!(interrupted, 3, "seed {seed}");
+
+        let why = shop.pods[3].cluster.health().not_ready;
+        assert!(matches!(&why, Some(NotReady::FailedItem { .. } | NotReady::TooFewItems { .. })), "{why:?}");
+        // About two lines for each of four pods in each of three minutes.
+        assert!(warnings.text().lines().count() <= 36, "{}", warnings.text());
 
         IS_DATABASE_DOWN.store(false, Ordering::Relaxed);
         until(secs(600), "it is ready", || shop.pods[3].cluster.health().is_ready).await;
@@ -280,4 +286,24 @@ async fn a_member_that_comes_to_fail_all_its_items_is_no_longer_ready() {
     until(secs(15), "it is ready", || late.health().is_ready).await;
     until(secs(20), "it is not ready", || !late.health().is_ready).await;
     until(secs(5), "the others serve all", || shop.loads() == [8; 3]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_system_that_a_release_adds_is_spread_while_an_old_pod_remains() {
+    let mut shop = Deployment::new(1, 4, 48, GOOD).await;
+    let mut orders = Vec::new();
+    for number in 5..=7 {
+        shop.started = number;
+        shop.update_dns();
+        let cluster = member(&shop.net, number).seeds(["shop.svc"]).join().await.unwrap();
+        shop.pods.push(shop.declare(cluster.clone(), GOOD).await);
+        orders
+            .push(cluster.shards("orders", 48, |lease| async move { lease.revoked().await }).await.unwrap());
+
+        until(secs(60), "it is ready", || cluster.health().is_ready).await;
+        shop.delete(0).await;
+    }
+
+    let load = |system: &System<Shard>| (0..48).filter_map(|n| system.lease(&Shard(n))).count();
+    until(secs(10), "the shares are even", || orders.iter().all(|system| load(system) == 16)).await;
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flip::{Cluster, Lease, Local, Member, Router, Shard};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{join_all, member, network, secs, until};
 
@@ -106,4 +106,53 @@ async fn a_move_waits_for_the_requests_that_have_the_state() {
     increment(request).await;
     clusters[2].leave().await.unwrap();
     assert_eq!(store.lock().unwrap()[&shard], 1);
+}
+
+/// Returns how long it takes from the first of 200 loads, which sleep for 2 s, until all are served.
+async fn time_to_load(max_loads: usize) -> Duration {
+    let cluster = Cluster::local().await.unwrap();
+    let began = Arc::new(std::sync::OnceLock::new());
+    let first_load = Arc::clone(&began);
+    let load = move |_| {
+        first_load.get_or_init(Instant::now);
+        async {
+            sleep(secs(2)).await;
+            Ok::<_, std::io::Error>(())
+        }
+    };
+
+    let system = cluster.system("slow").shards(200).warm_up(secs(3)).max_loads(max_loads);
+    let router = system.serve(load, |_, ()| ready(Ok(()))).await.unwrap();
+    for shard in 0..200 {
+        router.system().wait_for_owner(&Shard(shard)).await.unwrap();
+    }
+    assert_eq!(cluster.health().failing, 0);
+    began.get().unwrap().elapsed()
+}
+
+#[tokio::test(start_paused = true)]
+async fn loads_wait_only_for_a_fixed_limit_and_the_wait_is_no_part_of_their_warm_up() {
+    let unlimited = time_to_load(usize::MAX).await;
+    assert!(unlimited < Duration::from_millis(2200), "{unlimited:?}");
+    assert_eq!(time_to_load(20).await.as_secs(), 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_for_a_shard_that_cannot_exist_fails_at_once() {
+    let router = declare(&Cluster::local().await.unwrap(), &Store::default()).await;
+    let error = router.route(&Shard(6), increment, |_| ready(Err("unused"))).await.unwrap_err();
+    assert_eq!(error.to_string(), "counters has no shard 6, only 0 to 5");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_local_cluster_keeps_its_state_at_a_breakpoint() {
+    let router = declare(&Cluster::local().await.unwrap(), &Store::default()).await;
+    let request = || router.route(&Shard(0), increment, |_| ready(Err("unused")));
+    assert_eq!(request().await.unwrap(), 1);
+    let token = router.local(&Shard(0)).unwrap().lease().token();
+
+    tokio::time::advance(secs(600)).await;
+    sleep(secs(10)).await;
+    assert_eq!(request().await.unwrap(), 2);
+    assert_eq!(router.local(&Shard(0)).unwrap().lease().token(), token);
 }

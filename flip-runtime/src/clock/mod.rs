@@ -25,6 +25,13 @@ pub fn now() -> Time {
     read(ClockId::Monotonic)
 }
 
+/// Returns the processor time that the calling thread has used.
+#[doc(hidden)]
+#[must_use]
+pub fn thread_cpu_time() -> Duration {
+    read(ClockId::ThreadCPUTime).since(Time::ZERO)
+}
+
 /// Returns the wall clock in milliseconds since 1970, at least 1: a generation for nodes that have
 /// none stored.
 pub fn wall_millis() -> u64 {

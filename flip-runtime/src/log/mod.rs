@@ -5,8 +5,8 @@
 //!
 //! - Lines that come for all items at once are written a few per second, and the rest only at debug
 //!   level.
-//! - Lines that repeat, about stalls, refused datagrams and drift, are written once a minute. Their
-//!   field `left_out` counts the suppressed ones.
+//! - Lines that repeat, about stalls, refused datagrams, drift and a program's failing handlers,
+//!   are written once a minute. Their field `left_out` counts the suppressed ones.
 
 mod limit;
 
@@ -120,6 +120,10 @@ enum RepeatKey {
     Stalled,
     /// Datagrams that were refused for this reason.
     Refused(Cow<'static, str>),
+    /// A program's handler for an item of this system has failed.
+    HandlerFailed(String),
+    /// A program has given up an item of this system.
+    GivenUp(Option<String>),
     /// Another program adds or removes this item again and again.
     RepeatedDrift {
         system: Option<String>,
@@ -185,10 +189,26 @@ impl EventLogger {
                     write_record(record, record.level, text, Some(left_out));
                 }
             }
+            // An outage of a database makes all handlers of a system fail, again and again.
+            "item" if self.is_for_library && record.to == Some(ItemState::Failing) => {
+                match self.admit_unless_repeated(RepeatKey::GivenUp(record.system.clone()), now) {
+                    Some(left_out) => write_record(record, record.level, &record.text, Some(left_out)),
+                    None => write_record(record, EventLevel::Debug, &record.text, None),
+                }
+            }
             "item" if self.is_repeated_repair(record, now) => {
                 write_record(record, EventLevel::Debug, &record.text, None)
             }
             _ => write_record(record, record.level, &record.text, None),
+        }
+    }
+
+    /// Writes the failure of a program's handler.
+    #[doc(hidden)]
+    pub fn handler_failed(&mut self, system: &str, text: &str, now: Time) {
+        match self.admit_unless_repeated(RepeatKey::HandlerFailed(system.to_owned()), now) {
+            Some(left_out) => warn!(left_out, "{text}"),
+            None => debug!("{text}"),
         }
     }
 

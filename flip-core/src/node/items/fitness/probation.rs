@@ -22,7 +22,7 @@ use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::member_stage::MemberStage;
 use crate::base::time::Time;
-use crate::interface::{ProgramSystems, SystemRole};
+use crate::interface::{ProgramSystems, ProgramWait, SystemRole};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::assignment::Assignment;
@@ -51,6 +51,8 @@ pub(crate) struct Probation {
     /// The systems of which this member has once served its share.
     ready_systems: BTreeSet<String>,
     has_been_ready: bool,
+    /// What was missing when it was last found not to be ready.
+    wait: ProgramWait,
     /// How often it has become suspect since it was last ready.
     failed_attempts: u32,
     /// When the last of these attempts ends its cool-down.
@@ -112,6 +114,11 @@ impl FitnessTracker {
         *has_been_ready && base.cx.program_systems.served().all(|system| ready_systems.contains(system))
     }
 
+    /// Returns why this member is not ready, apart from its quorum.
+    pub(crate) fn program_wait(&self, base: &LowerLayers) -> Option<&ProgramWait> {
+        (!self.is_program_ready(base)).then_some(&self.probation.wait)
+    }
+
     /// Has a ready member look at its items again, because one has failed.
     pub(super) fn schedule_probation_check(&self, base: &mut LowerLayers) {
         if self.probation.last_declaration.is_some() {
@@ -150,7 +157,9 @@ impl FitnessTracker {
     /// Records the proof, and the systems in which this member is ready.
     fn judge_progress(&mut self, base: &LowerLayers, table: &ItemTable, assignment: &Assignment) {
         let cx = &base.cx;
-        if is_suspect(base, cx.config.me) {
+        self.probation.wait = ProgramWait::Declarations;
+        if let Some(at) = suspect_item(base, cx.config.me) {
+            self.probation.wait = wait_for_failed_item(base, at);
             self.probation.proven_at.take_if(|_| !self.probation.has_been_ready);
             return;
         }
@@ -166,6 +175,13 @@ impl FitnessTracker {
         let has_served_each = systems.iter().all(|(_, it)| it.served > 0 || it.has_share());
         if has_evidence && has_served_each && self.probation.quiet_period(cx.now) >= PROBATION_PERIOD {
             self.probation.proven_at.get_or_insert(cx.now);
+        }
+
+        if let Some((name, progress)) = systems.iter().find(|(_, progress)| !progress.has_share()) {
+            let SystemProgress { served, share, .. } = *progress;
+            self.probation.wait = ProgramWait::Share { system: (*name).to_owned(), served, share };
+        } else if !has_evidence && let Some(at) = failed_items(base, cx.config.me).next() {
+            self.probation.wait = wait_for_failed_item(base, at);
         }
 
         let Some(proven_at) = self.probation.proven_at else { return };
@@ -254,7 +270,7 @@ impl FitnessTracker {
         Some(next_attempt_at.since(base.cx.now).max(FIRST_COOL_DOWN))
     }
 
-    /// Returns whether this is a member of the library that has not proved itself.probation.
+    /// Returns whether this is a member of the library that has not proved itself.
     pub(crate) const fn is_on_probation(&self) -> bool {
         self.probation.last_declaration.is_some() && self.probation.proven_at.is_none()
     }
@@ -313,10 +329,14 @@ impl Probation {
 
 /// Returns whether a server fails an item that is not broken.
 pub(crate) fn is_suspect(base: &LowerLayers, server: usize) -> bool {
+    suspect_item(base, server).is_some()
+}
+
+fn suspect_item(base: &LowerLayers, server: usize) -> Option<ItemRef> {
     let LowerLayers { cx, members, gossip, .. } = base;
     let is_other = |other: &usize| *other != server && members.view.is_up(*other);
 
-    failed_items(base, server).any(|at| {
+    failed_items(base, server).find(|&at| {
         let is_elsewhere = |state| {
             let mut others = gossip.facts.reporters(cx.item_id(at)).filter(is_other);
             others.any(|other| base.published_state(other, at) == Some(state))
@@ -325,6 +345,11 @@ pub(crate) fn is_suspect(base: &LowerLayers, server: usize) -> bool {
             !is_elsewhere(ItemState::Failing) && cx.config.allowed_servers(at).any(|it| is_other(&it));
         is_untried || is_elsewhere(ItemState::Active)
     })
+}
+
+fn wait_for_failed_item(base: &LowerLayers, at: ItemRef) -> ProgramWait {
+    let system = &base.cx.config.systems[at.system];
+    ProgramWait::FailedItem { system: system.name.clone(), item: system.items[at.item].name.clone() }
 }
 
 /// Returns the items that a server has published as `Failing`.

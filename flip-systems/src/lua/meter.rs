@@ -20,7 +20,6 @@ use std::time::{Duration, Instant};
 
 use flip_runtime::os::lock;
 use mlua::{Lua, VmState};
-use rustix::time::{ClockId, clock_gettime};
 
 use super::limits;
 
@@ -326,10 +325,7 @@ impl<T, F: Future<Output = mlua::Result<T>> + Unpin> Future for MeteredCall<F> {
 
 /// Returns the processor time of this thread, in nanoseconds.
 fn thread_cpu() -> u64 {
-    let time = clock_gettime(ClockId::ThreadCPUTime);
-    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
-    let nanos = u64::try_from(time.tv_nsec).unwrap_or(0);
-    seconds * 1_000_000_000 + nanos
+    u64::try_from(flip_runtime::clock::thread_cpu_time().as_nanos()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

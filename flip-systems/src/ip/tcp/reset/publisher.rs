@@ -1,18 +1,22 @@
 //! Schedules the client lists that the holder of an address sends to the other servers, so that the
-//! next holder can reset those clients. A list is sent when it changes, and repeated periodically
-//! for servers that missed it. Lists are split into pages, which are queued and sent at a limited
-//! rate.
+//! next holder can reset those clients. A list is sent when it changes. Unless it is empty, it is
+//! repeated for servers that missed it. Lists are split into pages, which are queued and sent at a
+//! limited rate.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use flip_core::Time;
 
 use super::page::{self, MAX_REPORTED_CLIENTS, TcpClient};
 
-/// The interval between two scans of the connections.
-pub(super) const SCAN_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval between two scans of the connections. The longest is half of the time for which the
+/// other servers keep a list.
+const SCAN_INTERVAL: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(300);
+/// Within those bounds, the scans get one part in this many of a processor.
+const SCAN_BUDGET_DIVISOR: u32 = 300;
 /// How long until an unchanged list is repeated.
 const REPUBLISH_INTERVAL: Duration = Duration::from_secs(30);
 /// How often waiting pages are sent.
@@ -21,6 +25,12 @@ pub(super) const SEND_INTERVAL: Duration = Duration::from_millis(100);
 const PAGES_PER_BATCH: usize = 4;
 /// How many pages may wait. A list that does not fit is reported after a later scan.
 const MAX_QUEUED_PAGES: usize = 256;
+
+/// Returns the interval after a scan that has taken this much processor time. A scan reads all
+/// connections of the host, so its cost follows the traffic.
+pub(super) fn scan_interval(cost: Duration) -> Duration {
+    (cost * SCAN_BUDGET_DIVISOR).clamp(*SCAN_INTERVAL.start(), *SCAN_INTERVAL.end())
+}
 
 /// The lists of the addresses that are here.
 pub(super) struct ClientPublisher {
@@ -59,7 +69,8 @@ impl ClientPublisher {
 
             let last = self.published.get(&address);
             let is_current = last.is_some_and(|last| {
-                last.clients == clients && now.since(last.published_at) < REPUBLISH_INTERVAL
+                last.clients == clients
+                    && (clients.is_empty() || now.since(last.published_at) < REPUBLISH_INTERVAL)
             });
             if is_current {
                 continue;
@@ -129,12 +140,12 @@ mod tests {
         assert_eq!(sent(&mut publisher), []);
         publisher.update(held(&[(1, 3), (2, 0)]), at(4));
         assert_eq!(sent(&mut publisher), [(address(1), 2, 3)]);
-        publisher.update(held(&[(1, 3), (2, 0)]), at(30));
-        assert_eq!(sent(&mut publisher), [(address(2), 2, 0)], "thirty seconds after it was published");
+        publisher.update(held(&[(1, 3), (2, 0)]), at(34));
+        assert_eq!(sent(&mut publisher), [(address(1), 3, 3)], "an empty list is not repeated");
         // The list of an address that has left is forgotten. If the address comes back, its list is
         // sent from the start.
-        publisher.update(held(&[(2, 0)]), at(31));
-        publisher.update(held(&[(1, 3), (2, 0)]), at(32));
+        publisher.update(held(&[(2, 0)]), at(35));
+        publisher.update(held(&[(1, 3), (2, 0)]), at(36));
         assert_eq!(sent(&mut publisher), [(address(1), 1, 3)]);
     }
 

@@ -13,7 +13,7 @@ use flip_core::Time;
 
 use super::page::{ClientPage, MAX_REPORTED_CLIENTS, TcpClient};
 
-/// How long a list is valid. Its holder repeats it every half minute.
+/// How long a list is valid. Its holder repeats it every half minute, or after its next scan.
 const CLIENT_LIST_TTL: Duration = Duration::from_secs(600);
 /// How many clients are kept in total. Beyond that, the lists that were received least recently are
 /// dropped.

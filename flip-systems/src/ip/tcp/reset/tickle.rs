@@ -20,7 +20,7 @@ use std::time::Duration;
 use flip_runtime::os::lock;
 
 use super::page::{self, ClientPage, TcpClient};
-use super::publisher::{ClientPublisher, SCAN_INTERVAL, SEND_INTERVAL};
+use super::publisher::{ClientPublisher, SEND_INTERVAL, scan_interval};
 use super::{ConnectionResetter, ResetOperation, ResetterState, dnat_connections, packet};
 use crate::ip::BackgroundTask;
 use crate::linux::clock;
@@ -37,6 +37,8 @@ const TICKLE_BURST_LEN: usize = 20;
 /// The pause after each burst. That allows 2,000 a second, for all addresses together.
 const TICKLE_BURST_INTERVAL: Duration = Duration::from_millis(10);
 
+type ClientLists = BTreeMap<IpAddr, Vec<TcpClient>>;
+
 impl ConnectionResetter {
     /// Publishes the clients of the addresses that `held` returns to the other servers, until it
     /// returns `None`. `generation` is a random number that tells this run of the daemon from
@@ -48,12 +50,13 @@ impl ConnectionResetter {
     ) {
         let mut publisher = ClientPublisher::new(generation);
         loop {
-            let next_scan = tokio::time::Instant::now() + SCAN_INTERVAL;
+            let began = tokio::time::Instant::now();
             let Some(addresses) = held() else { return };
 
             // If the connections cannot be listed, nothing is published: an empty list would make
             // the other servers forget the clients.
-            if let Some(lists) = self.list_clients(addresses).await {
+            let (lists, cost) = self.list_clients(addresses).await;
+            if let Some(lists) = lists {
                 for address in publisher.update(lists, clock::now()) {
                     tracing::warn!(
                         %address,
@@ -71,19 +74,24 @@ impl ConnectionResetter {
                 }
                 tokio::time::sleep(SEND_INTERVAL).await;
             }
-            tokio::time::sleep_until(next_scan).await;
+            tokio::time::sleep_until(began + scan_interval(cost)).await;
         }
     }
 
-    /// Returns the clients of each of these addresses; `None` if they cannot be listed.
-    async fn list_clients(&self, addresses: Vec<IpAddr>) -> Option<BTreeMap<IpAddr, Vec<TcpClient>>> {
+    /// Returns the clients of each of these addresses, unless they cannot be listed, and the
+    /// processor time that it took.
+    async fn list_clients(&self, addresses: Vec<IpAddr>) -> (Option<ClientLists>, Duration) {
         if addresses.is_empty() {
-            return Some(BTreeMap::new());
+            return (Some(BTreeMap::new()), Duration::ZERO);
         }
 
         // Listing many connections takes longer than the loop may wait.
         let state = Arc::clone(&self.0);
-        tokio::task::spawn_blocking(move || state.clients_by_address(addresses)).await.ok()?
+        let scan = tokio::task::spawn_blocking(move || {
+            let before = clock::thread_cpu_time();
+            (state.clients_by_address(addresses), clock::thread_cpu_time() - before)
+        });
+        scan.await.unwrap_or_default()
     }
 
     /// Handles another server's message about [`topic::CONNECTIONS`].
@@ -120,7 +128,7 @@ impl ConnectionResetter {
 impl ResetterState {
     /// Returns the clients that are connected to each of these addresses; `None` if the kernel does
     /// not list them.
-    fn clients_by_address(&self, addresses: Vec<IpAddr>) -> Option<BTreeMap<IpAddr, Vec<TcpClient>>> {
+    fn clients_by_address(&self, addresses: Vec<IpAddr>) -> Option<ClientLists> {
         let mut lists: BTreeMap<_, Vec<_>> = addresses.iter().map(|address| (*address, Vec::new())).collect();
 
         let mut sock_diag = lock(&self.sock_diag);

@@ -1,6 +1,7 @@
 //! Measures what daemons cost while nothing happens: flip with a holder, a standby and an arbiter,
 //! and keepalived with a master and a backup.
 
+use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -26,6 +27,8 @@ pub struct Options {
     pub runs: usize,
     /// The numbers of addresses of the holder.
     pub addresses: Vec<usize>,
+    /// How many connections the firewall of flip's holder tracks.
+    pub connections: u16,
     /// How long a cluster gets to come to rest.
     pub settle: Duration,
     /// The length of one measurement.
@@ -44,8 +47,8 @@ pub struct Options {
 /// When a lab cannot be built, keepalived is missing, or a cluster does not settle.
 pub fn run(options: &Options, flip: &Path) -> anyhow::Result<()> {
     println!("Median (least to greatest) of {} times {:?}.\n", options.runs, options.span);
-    println!("| addresses | | processor time, ms a second | wake-ups a second |");
-    println!("| ---: | --- | ---: | ---: |");
+    println!("| addresses | | processor time, ms a second | wake-ups a second | packets a second |");
+    println!("| ---: | --- | ---: | ---: | ---: |");
     for &count in &options.addresses {
         for &isolated in &options.policies {
             let spec = ClusterSpec::like_init(2, 0, &options.profile);
@@ -55,29 +58,57 @@ pub fn run(options: &Options, flip: &Path) -> anyhow::Result<()> {
             let last = vip_bench::address(count.saturating_sub(1)).into();
             wait_held(cluster.lab(), last, LIMIT, |hosts| *hosts == [0].into())?;
             let daemons = (0..3).map(|n| cluster.process(n)).collect::<anyhow::Result<Vec<_>>>()?;
-            let costs = measure(&daemons, options)?;
+            track_connections(cluster.lab(), last, options.connections)?;
+            let costs = measure(cluster.lab(), &daemons, options)?;
             ensure!(cluster.lab().addresses(Who::Host(0))?.len() > count, "flip has lost addresses");
             let policy = format!("{isolated:?}").to_lowercase();
             for (role, cost) in ["holder", "standby", "arbiter"].into_iter().zip(costs) {
                 let (cpu, wake_ups) = (Spread::new(cost.cpu, 2), Spread::new(cost.wake_ups, 0));
-                println!("| {count} | flip `{}`, `{policy}`: {role} | {cpu} | {wake_ups} |", options.profile);
+                let (profile, packets) = (&options.profile, Spread::new(cost.packets, 1));
+                println!(
+                    "| {count} | flip `{profile}`, `{policy}`: {role} | {cpu} | {wake_ups} | {packets} |"
+                );
             }
         }
         let lab = Lab::new(2)?;
         let spec = Spec { advert: options.advert, excluded: count.saturating_sub(1), ..Spec::default() };
         let keepalived = Keepalived::start(&lab, &spec)?;
         keepalived.wait_settled(LIMIT)?;
-        let costs = measure(&[keepalived.process(0)?, keepalived.process(1)?], options)?;
+        let costs = measure(&lab, &[keepalived.process(0)?, keepalived.process(1)?], options)?;
         ensure!(lab.addresses(Who::Host(0))?.len() > count, "keepalived lacks addresses");
         for (role, cost) in ["master", "backup"].into_iter().zip(costs) {
             // Its work is done by a child, whose wake-ups are not counted.
-            println!(
-                "| {count} | keepalived, {:?}: {role} | {} | |",
-                options.advert,
-                Spread::new(cost.cpu, 2)
-            );
+            let (cpu, packets) = (Spread::new(cost.cpu, 2), Spread::new(cost.packets, 1));
+            println!("| {count} | keepalived, {:?}: {role} | {cpu} | | {packets} |", options.advert);
         }
     }
+    Ok(())
+}
+
+/// Gives the first host a stateful firewall that tracks so many flows of UDP. They need no sockets.
+fn track_connections(lab: &Lab, address: IpAddr, count: u16) -> anyhow::Result<()> {
+    if count == 0 {
+        return Ok(());
+    }
+
+    let firewall = "nft 'table inet own { chain input { type filter hook input priority 0; ct state established accept; }; }' &&
+                    echo 3600 >/proc/sys/net/netfilter/nf_conntrack_udp_timeout";
+    ensure!(
+        lab.command(Who::Host(0), "sh")?.args(["-c", firewall]).status()?.success(),
+        "cannot set up a firewall"
+    );
+
+    let socket = lab.enter(Who::Client, || UdpSocket::bind("0.0.0.0:0"))??;
+    for port in (1..=count).map(|n| u16::MAX - n + 1) {
+        socket.send_to(&[], (address, port))?;
+    }
+
+    let tracked =
+        lab.enter(Who::Host(0), || std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count"))??;
+    ensure!(
+        tracked.trim().parse::<u32>()? >= u32::from(count) * 9 / 10,
+        "only {tracked} connections are tracked"
+    );
     Ok(())
 }
 
@@ -87,11 +118,18 @@ struct Cost {
     /// In milliseconds.
     cpu: Vec<f64>,
     wake_ups: Vec<f64>,
+    packets: Vec<f64>,
 }
 
-fn measure(daemons: &[&Process], options: &Options) -> anyhow::Result<Vec<Cost>> {
+/// The daemons run on the first hosts of the lab.
+fn measure(lab: &Lab, daemons: &[&Process], options: &Options) -> anyhow::Result<Vec<Cost>> {
     let read = || -> anyhow::Result<Vec<_>> {
-        daemons.iter().map(|daemon| Ok((daemon.cpu_precise()?, daemon.wake_ups()?))).collect()
+        let sent = |host| lab.traffic(Who::Host(host)).map(|traffic| traffic.packets_out);
+        daemons
+            .iter()
+            .enumerate()
+            .map(|(host, daemon)| Ok((daemon.cpu_precise()?, daemon.wake_ups()?, sent(host)?)))
+            .collect()
     };
     thread::sleep(options.settle);
     let mut costs = vec![Cost::default(); daemons.len()];
@@ -102,6 +140,7 @@ fn measure(daemons: &[&Process], options: &Options) -> anyhow::Result<Vec<Cost>>
         for ((cost, before), after) in costs.iter_mut().zip(before).zip(after) {
             cost.cpu.push(after.0.saturating_sub(before.0).as_secs_f64() * 1000.0 / seconds);
             cost.wake_ups.push(after.1.saturating_sub(before.1) as f64 / seconds);
+            cost.packets.push(after.2.saturating_sub(before.2) as f64 / seconds);
         }
     }
     Ok(costs)

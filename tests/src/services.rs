@@ -108,10 +108,11 @@ impl ServiceLab {
     /// When either fails.
     pub fn boot_with_flip(&self, host: usize, program: &Path, lease: &str) -> anyhow::Result<Machine> {
         let system = json!({ "alive": "ocf", "down": "ocf", "isolated": "drop", "failback": "never" });
-        self.boot_with_system(host, program, lease, system)
+        self.boot_with_config(host, program, &self.config(lease, system))
     }
 
-    /// Like [`Self::boot_with_flip`], with the handler of `services` and the default lease.
+    /// Like [`Self::boot_with_flip`], with the handler of `services` and the default lease. The `drop`
+    /// address `vip(1)` is beside the service.
     ///
     /// # Errors
     /// When the machine does not boot.
@@ -122,20 +123,24 @@ impl ServiceLab {
         stop_timeout: &str,
     ) -> anyhow::Result<Machine> {
         let system = json!({ "alive": "services_up", "down": "services_up", "stop_timeout": stop_timeout });
-        self.boot_with_system(host, program, "4s", system)
+        let mut config = self.config("4s", system);
+
+        config["cluster"]["system"]["ip"] =
+            json!({ "isolated": "drop", "data": [{ "ip": vip(1), "prefer": name(0) }] });
+        for holder in 0..2 {
+            config["servers"][name(holder)]["systems"] = json!(["db", "ip"]);
+        }
+        self.boot_with_config(host, program, &config)
     }
 
-    fn boot_with_system(
-        &self,
-        host: usize,
-        program: &Path,
-        lease: &str,
-        mut system: Value,
-    ) -> anyhow::Result<Machine> {
+    fn config(&self, lease: &str, mut system: Value) -> Value {
         system["data"] = json!([{ "name": "shop", "group": self.agents(), "ip": vip(0) }]);
+        config(3, lease, &system)
+    }
 
+    fn boot_with_config(&self, host: usize, program: &Path, config: &Value) -> anyhow::Result<Machine> {
         let machine = self.boot(host)?;
-        install_flip(&machine, program, &config(3, lease, &system))?;
+        install_flip(&machine, program, config)?;
         machine.type_in("systemctl enable flip-host@db && systemctl start --no-block flip")?;
         Ok(machine)
     }

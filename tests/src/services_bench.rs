@@ -25,7 +25,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// # Errors
 /// When a cluster cannot be set up.
 pub fn run(runs: usize, stop_timeouts: &[String], program: &Path) -> anyhow::Result<()> {
-    println!("| | outage, s |\n| --- | ---: |");
+    println!("| | outage, s | of a `drop` address beside it, s |\n| --- | ---: | ---: |");
     println!("| Pacemaker, without fencing | {} |", measure(runs, boot_with_pacemaker)?);
     for stop in stop_timeouts {
         let outages = measure(runs, |lab, host| lab.boot_with_services(host, program, stop))?;
@@ -34,11 +34,12 @@ pub fn run(runs: usize, stop_timeouts: &[String], program: &Path) -> anyhow::Res
     Ok(())
 }
 
+/// Returns two cells of the table.
 fn measure(
     runs: usize,
     boot: impl Fn(&ServiceLab, usize) -> anyhow::Result<Machine>,
-) -> anyhow::Result<Spread> {
-    let mut outages = Vec::new();
+) -> anyhow::Result<String> {
+    let (mut outages, mut address_outages) = (Vec::new(), Vec::new());
     for _ in 0..runs {
         let services = ServiceLab::new()?;
         let mut machines = (0..3).map(|host| boot(&services, host)).collect::<anyhow::Result<Vec<_>>>()?;
@@ -46,13 +47,23 @@ fn measure(
         std::thread::sleep(SETTLE_TIME);
 
         let holder = services.serving_host().context("the database has stopped")?;
+        let has_address =
+            |host| Ok::<_, anyhow::Error>(services.lab.addresses(Who::Host(host))?.contains(&vip(1)));
+        let loses_address = has_address(holder)?;
         let began = Instant::now();
         services.lab.unplug(holder)?;
         machines.remove(holder).power_off()?;
+        if loses_address {
+            until("the address has moved", TIMEOUT, String::new, || has_address(1 - holder).unwrap_or(false));
+            address_outages.push(began.elapsed().as_secs_f64());
+        }
         wait_until_served(&services);
         outages.push(began.elapsed().as_secs_f64());
     }
-    Ok(Spread::new(outages, 1))
+
+    let address =
+        if address_outages.is_empty() { String::new() } else { Spread::new(address_outages, 1).to_string() };
+    Ok(format!("{} | {address}", Spread::new(outages, 1)))
 }
 
 fn wait_until_served(services: &ServiceLab) {

@@ -71,6 +71,9 @@ struct Rest {
     /// How many addresses the holder has.
     #[arg(long, value_delimiter = ',', default_value = "1,1000")]
     addresses: Vec<usize>,
+    /// How many connections the firewall of flip's holder tracks.
+    #[arg(long, default_value_t = 0)]
+    connections: u16,
     /// Seconds that a cluster gets to come to rest.
     #[arg(long, default_value_t = 30)]
     settle: u64,
@@ -337,6 +340,7 @@ fn main() -> anyhow::Result<()> {
             &rest_bench::Options {
                 runs: args.runs.max(1),
                 addresses: args.addresses,
+                connections: args.connections,
                 settle: Duration::from_secs(args.settle),
                 span: Duration::from_secs(args.span.max(1)),
                 profile: args.profile,

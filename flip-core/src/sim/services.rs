@@ -129,7 +129,7 @@ impl Mode for ServicesRun {
 
         let is_unfenced_and_stuck = |(other, held): (usize, &str)| {
             let stops = &self.fleet.machines[other].stops;
-            stops.overdue.contains(held) && !stops.is_armed_for(held)
+            stops.overdue.contains(held) && (!stops.is_armed_for(held) || self.has_no_fence(at, held))
         };
         rivals.into_iter().all(is_unfenced_and_stuck).then_some("X6")
     }
@@ -239,6 +239,12 @@ impl ServicesRun {
         let systems = self.fleet.machines[at].node.iter().flat_map(|node| node.model().systems.iter());
         let items = systems.flat_map(|system| system.items.iter()).filter(|item| !item.retired);
         items.filter_map(|item| Some((item.name.clone(), item.own.as_ref()?.get("disk")?.clone()))).collect()
+    }
+
+    /// A holder may have armed its watchdog for an edit that no other server has heard of.
+    fn has_no_fence(&self, at: usize, name: &str) -> bool {
+        let systems = self.fleet.machines[at].node.iter().flat_map(|node| node.model().systems.iter());
+        systems.flat_map(|system| system.items.iter()).any(|item| item.name == name && !item.needs_watchdog)
     }
 
     fn draw_item(&mut self, at: usize) -> Option<(String, Value)> {

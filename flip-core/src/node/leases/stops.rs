@@ -164,7 +164,8 @@ impl NodeLeases {
         changed.sort_unstable();
         changed.dedup();
         for position in changed {
-            let changed_until = self.holder.deadline(position).unwrap_or_default();
+            let changed_until =
+                self.holder.deadline(position).max(self.held_until(position)).unwrap_or_default();
             let before = self.stops.of_lease(position, changed_until);
             self.stops
                 .claimed

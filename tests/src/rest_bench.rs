@@ -76,6 +76,8 @@ pub fn run(options: &Options, flip: &Path) -> anyhow::Result<()> {
         keepalived.wait_settled(LIMIT)?;
         let costs = measure(&lab, &[keepalived.process(0)?, keepalived.process(1)?], options)?;
         ensure!(lab.addresses(Who::Host(0))?.len() > count, "keepalived lacks addresses");
+        // Adding many addresses can take it longer than its backup waits.
+        ensure!(costs[1].packets.iter().all(|sent| *sent < 1.0), "keepalived is not at rest; raise --advert");
         for (role, cost) in ["master", "backup"].into_iter().zip(costs) {
             // Its work is done by a child, whose wake-ups are not counted.
             let (cpu, packets) = (Spread::new(cost.cpu, 2), Spread::new(cost.packets, 1));
@@ -121,6 +123,11 @@ struct Cost {
     packets: Vec<f64>,
 }
 
+/// flip's threads come and go, and keepalived works in a child. Each count misses one of these.
+fn cpu_time(daemon: &Process) -> anyhow::Result<Duration> {
+    Ok(daemon.cpu()?.max(daemon.cpu_precise()?))
+}
+
 /// The daemons run on the first hosts of the lab.
 fn measure(lab: &Lab, daemons: &[&Process], options: &Options) -> anyhow::Result<Vec<Cost>> {
     let read = || -> anyhow::Result<Vec<_>> {
@@ -128,7 +135,7 @@ fn measure(lab: &Lab, daemons: &[&Process], options: &Options) -> anyhow::Result
         daemons
             .iter()
             .enumerate()
-            .map(|(host, daemon)| Ok((daemon.cpu_precise()?, daemon.wake_ups()?, sent(host)?)))
+            .map(|(host, daemon)| Ok((cpu_time(daemon)?, daemon.wake_ups()?, sent(host)?)))
             .collect()
     };
     thread::sleep(options.settle);

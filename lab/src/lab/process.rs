@@ -174,7 +174,7 @@ impl Process {
     }
 
     /// Returns the processor time so far as the scheduler counts it, in nanoseconds instead of
-    /// ticks. It includes the children.
+    /// ticks. It includes the children, but no thread that has ended.
     ///
     /// # Errors
     /// When the process has ended.

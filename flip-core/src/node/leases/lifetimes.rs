@@ -42,7 +42,7 @@ impl NodeLeases {
             let is_unchanged = self.shared.detached().is_empty()
                 && (round.shared_deadline, round.lease) == (self.shared.until(), self.lease);
             // One slow voter can hold the shared deadline back, while other leases grow.
-            let is_recent = now < round.at + self.lease / 4;
+            let is_recent = self.holder.count() == 0 || now < round.at + self.lease / 4;
             is_unchanged && is_recent && round.next.is_none_or(|next| now < next)
         })
     }
@@ -88,6 +88,14 @@ impl NodeLeases {
     /// Only a refresh may give the short lifetime, because nothing refreshes an address while its
     /// hook runs.
     pub(crate) fn refresh_lifetime(&self, cx: &Ctx, members: &Membership, at: ItemRef) -> Option<Lifetime> {
+        // The shared deadline is much quicker to get, and as a rule it is that of each such lease.
+        let shares_fence = self.lease < MIN_UNFENCED_LEASE_TTL
+            && self.shared.is_attached(cx.item_index.at(at))
+            && cx.has_kernel_lifetime(at);
+        if shares_fence && let Some(lifetime) = fenced_lifetime(self.shared.until(), cx.now) {
+            return Some(lifetime);
+        }
+
         let mut lifetime = self.hook_lifetime(cx, members, at, cx.now)?;
         let expires_with_daemon = lifetime.latest.is_none() && lifetime.seconds != Lifetime::FOREVER;
         if expires_with_daemon && cx.config.item_at(at).has_own_mac() {

@@ -205,8 +205,10 @@ impl Refresh {
             }
             LifetimeKind::ExpiresWithDaemon => {
                 let must_become_shorter = now + length < expires_at;
-                let is_a_third_used = now + length >= expires_at + length / 3;
-                must_become_shorter || is_a_third_used
+                // A round comes when some address has used a third. It takes others along, so that
+                // addresses which came one by one do not need a round each.
+                let is_a_quarter_used = now + length >= expires_at + length / 4;
+                must_become_shorter || is_a_quarter_used
             }
         }
     }

@@ -6,7 +6,7 @@ mod grant;
 use std::fmt;
 use std::sync::Arc;
 
-pub(crate) use self::grant::{Grant, HandlerEvent, HandlerReport, SharedLeaseState};
+pub(crate) use self::grant::{Grant, HandlerEvent, HandlerReport, LoadPermit, SharedLeaseState};
 
 /// A fencing token: a number that grows from each holder of an item to the next.
 ///

@@ -125,8 +125,9 @@ impl ServiceLab {
         let system = json!({ "alive": "services_up", "down": "services_up", "stop_timeout": stop_timeout });
         let mut config = self.config("4s", system);
 
+        let address = json!({ "ip": vip(1), "prefer": name(0) });
         config["cluster"]["system"]["ip"] =
-            json!({ "isolated": "drop", "data": [{ "ip": vip(1), "prefer": name(0) }] });
+            json!({ "isolated": "drop", "config": { "interface": "auto" }, "data": [address] });
         for holder in 0..2 {
             config["servers"][name(holder)]["systems"] = json!(["db", "ip"]);
         }

@@ -11,12 +11,13 @@
 //! | very late | becomes half of the running loads |
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::Time;
 use flip_core::id::ItemId;
 use tokio::sync::oneshot;
+
+use crate::lease::LoadPermit;
 
 const FIRST_WINDOW: usize = 2;
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
@@ -27,10 +28,6 @@ const VERY_LATE_DELAY: Duration = Duration::from_millis(200);
 /// The turns count as on time when none was late for this long.
 const RECOVERY_PERIOD: Duration = Duration::from_millis(200);
 const SLOW_GROWTH_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A load runs for as long as it keeps this.
-#[derive(Clone, Default)]
-pub(crate) struct LoadPermit(Arc<()>);
 
 /// The moment of a turn of the event loop.
 #[derive(Clone, Copy)]
@@ -84,7 +81,7 @@ impl LoadQueue {
     }
 
     fn running(&self) -> usize {
-        Arc::strong_count(&self.permit.0) - 1
+        self.permit.clones()
     }
 
     fn resize_window(&mut self, turn: Turn) {

@@ -55,7 +55,6 @@ use tokio::task::JoinSet;
 pub(crate) use self::handle::{AgentHandle, AgentRef};
 use self::handlers::RunningHandlers;
 use self::hooks::{HookProgress, Release, UnfinishedHandlers, hook_done, item_id};
-pub(crate) use self::loads::LoadPermit;
 use self::loads::LoadQueue;
 use self::metrics::Metrics;
 pub(crate) use self::owners::OwnerSnapshot;

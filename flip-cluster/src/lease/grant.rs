@@ -13,7 +13,6 @@ use flip_core::id::ItemId;
 use flip_runtime::environment::Environment;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::agent::LoadPermit;
 use crate::error::HandlerError;
 
 /// The state of a lease, which the node's thread shares with the handler.
@@ -149,6 +148,16 @@ pub(crate) struct SharedLeaseState {
     /// The shared expiry, in nanoseconds. It covers the leases whose grants are steady.
     pub(crate) until: AtomicU64,
     pub(crate) reports: mpsc::UnboundedSender<HandlerReport>,
+}
+
+/// A load counts as running for as long as it keeps this.
+#[derive(Clone, Default)]
+pub(crate) struct LoadPermit(Arc<()>);
+
+impl LoadPermit {
+    pub(crate) fn clones(&self) -> usize {
+        Arc::strong_count(&self.0) - 1
+    }
 }
 
 /// The news of a handler, for the agent.

@@ -12,8 +12,7 @@ use super::parsed::{ParsedConfig, ParsedItem, ParsedSystem};
 use super::problem::Problems;
 use super::raw::JsonNode;
 use super::scripts::{NamedScript, RUNS_GROUPS, has_function};
-use super::{EMBEDDED, IsolationPolicy, ItemProperty, Model, ModelItem, bounds, handlers, ip, services};
-use crate::rules::lease::stop_period;
+use super::{EMBEDDED, IsolationPolicy, bounds, handlers, ip, services};
 
 pub(super) const KEYS: [&str; 2] = ["stop_timeout", "fence"];
 pub(super) const STOP_TIMEOUT_FORM: DurationForm = DurationForm::millis(bounds::STOP_TIMEOUT);
@@ -86,19 +85,4 @@ fn read_own(entry: &JsonNode, item: &mut ParsedItem, problems: &mut Problems) {
 
 fn needs_drop(key: &str) -> String {
     format!("`{key}` has no effect without \"isolated\": \"drop\"")
-}
-
-impl ModelItem {
-    /// Returns for how long after its lease the item may still be on a silent holder.
-    pub(crate) fn stop_period(&self) -> Duration {
-        stop_period(self.stop_timeout.unwrap_or_default(), self.needs_watchdog)
-    }
-}
-
-impl Model {
-    /// Returns the longest [`ModelItem::stop_period`].
-    pub(crate) fn longest_stop_period(&self) -> Duration {
-        let items = self.items_with(ItemProperty::TimedStop);
-        items.map(|at| self.item_at(at).stop_period()).max().unwrap_or_default()
-    }
 }

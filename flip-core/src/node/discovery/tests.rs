@@ -203,12 +203,13 @@ fn a_cluster_with_a_majority_does_not_yield_to_a_forced_one_without() {
     cluster.cut_off(&[0]);
     cluster.force_quorum(0).expect("the others are voters");
 
-    // The forced cluster gets a second voter, and loses it.
+    // The forced cluster gets two more voters, and loses them.
     cluster.list_in_dns(&[0]);
-    let second = cluster.add_member(&MemberOptions::by_dns(3));
-    cluster.cut_off(&[0, second]);
-    cluster.run_until(|cluster| cluster.voters(0) == "ad");
+    let [second, third] = [(); 2].map(|()| cluster.add_member(&MemberOptions::by_dns(3)));
+    cluster.cut_off(&[0, second, third]);
+    cluster.run_until(|cluster| cluster.voters(0).len() == 3);
     cluster.power_off(second);
+    cluster.power_off(third);
     cluster.run(10 * SECOND);
 
     cluster.heal();

@@ -102,7 +102,7 @@ const FOLDERS: [Folder; 10] = [
     Folder {
         package: "flip-systems",
         path: &[],
-        layers: &["linux", "net", "process", "system", "check ip run", "lua", "flip"],
+        layers: &["linux", "net", "process", "system watchdog", "check ip run", "lua", "flip"],
     },
     Folder {
         package: "flip-bin",
@@ -114,7 +114,7 @@ const FOLDERS: [Folder; 10] = [
         path: &["commands"],
         layers: &[
             "output table",
-            "executor export hook release simulate status",
+            "executor export hook release simulate status watchdog",
             "check demo inspect",
             "init pending run",
             "evict first_results operate top",

@@ -325,8 +325,12 @@ impl Orchestrator {
     fn missing_seat(&self) -> Option<String> {
         let workers = self.members().filter(|machine| role(machine) == Role::Worker).count();
         let willing = self.members().filter(|machine| role(machine) != Role::Abstainer).count();
-        let wanted =
-            if workers >= MAX_AUTO_VOTERS { MAX_AUTO_VOTERS } else { willing.min(AUTO_VOTER_TARGET) };
+        let wanted = match willing {
+            _ if workers >= MAX_AUTO_VOTERS => MAX_AUTO_VOTERS,
+            AUTO_VOTER_TARGET.. => AUTO_VOTER_TARGET,
+            // A second voter would tolerate no further failure (V12).
+            _ => willing.min(1),
+        };
 
         let seats = self.members().filter_map(|machine| Some(machine.voter_set()?.voters.len())).min()?;
         (self.workload != Workload::Daemons && seats < wanted)

@@ -119,7 +119,8 @@ impl<T: Item> System<T> {
         except: Option<&Member>,
     ) -> Result<Member, Error> {
         let name = item.to_string();
-        if self.kind == DeclarationKind::Shards && !is_shard_of(&name, self.count) {
+        let is_member = self.owners_changed.has_changed().is_ok();
+        if is_member && self.kind == DeclarationKind::Shards && !is_shard_of(&name, self.count) {
             let last = self.count - 1;
             return Err(Error::invalid(format!("{} has no shard {name}, only 0 to {last}", self.name)));
         }

@@ -118,20 +118,24 @@ impl Mode for ServicesRun {
 
     fn excuse(&self, at: usize, foul: &Foul) -> Option<&'static str> {
         let item = foul.item.as_deref().filter(|_| foul.kind == FoulKind::SecondHolder)?;
-        let rivals = self.fleet.rivals(at, item);
-
-        // Two admins have given one item two new names, one of them without a quorum.
         let configured = self.items(at);
-        let is_beside_it = |held: &str| held != item && configured.iter().any(|(name, _)| name == held);
-        if rivals.iter().all(|(_, held)| is_beside_it(held)) {
-            return Some("the config gives the disk to two items");
-        }
 
-        let is_unfenced_and_stuck = |(other, held): (usize, &str)| {
+        // Each of the other users of the disk needs an excuse of its own.
+        let mut excuse = None;
+        for (other, held) in self.fleet.rivals(at, item) {
             let stops = &self.fleet.machines[other].stops;
-            stops.overdue.contains(held) && (!stops.is_armed_for(held) || self.has_no_fence(at, held))
-        };
-        rivals.into_iter().all(is_unfenced_and_stuck).then_some("X6")
+            let is_unfenced = !stops.is_armed_for(held) || self.has_no_fence(at, held);
+
+            if held != item && configured.iter().any(|(name, _)| name == held) {
+                // Two admins have given one item two new names, one of them without a quorum.
+                excuse = Some("the config gives the disk to two items");
+            } else if stops.overdue.contains(held) && is_unfenced {
+                excuse = Some("X6");
+            } else {
+                return None;
+            }
+        }
+        excuse
     }
 }
 

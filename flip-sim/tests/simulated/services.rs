@@ -12,6 +12,7 @@ fn seeds_that_have_failed_keep_all_promises() {
         8_100_355, // the end of a hold-down
         8_100_476, // a cut during a planned stop
         8_203_942, // a longer time to stop after a voter's restart
+        8_303_865, // two renames, and a failed stop without the fence
     ];
     let outcomes = seeds.map(|seed| (seed, run_services(seed, false)));
     for (seed, outcome) in &outcomes {

@@ -32,7 +32,7 @@ pub struct SystemBuilder<T> {
     kind: DeclarationKind,
     items: Vec<T>,
     limits: HandlerLimits,
-    max_loads: usize,
+    max_loads: Option<usize>,
     replaces: Option<String>,
 }
 
@@ -65,7 +65,7 @@ impl Cluster {
             kind: DeclarationKind::Singleton,
             items: vec![name.to_owned()],
             limits: HandlerLimits::default(),
-            max_loads: usize::MAX,
+            max_loads: None,
             replaces: None,
         }
     }
@@ -111,10 +111,10 @@ impl<T: Item> SystemBuilder<T> {
         self
     }
 
-    /// Lets [`serve`](Self::serve) run at most `count` loads of this system at a time, as to spare a
-    /// database. By default, loads wait only while this process is short of processor time.
+    /// Lets [`serve`](Self::serve) run at most `count` loads of this system at a time, as to spare
+    /// a database. By default, loads wait only while this process is short of processor time.
     pub const fn max_loads(mut self, count: usize) -> Self {
-        self.max_loads = count;
+        self.max_loads = Some(count);
         self
     }
 
@@ -187,7 +187,7 @@ impl<T: Item> SystemBuilder<T> {
     {
         self.limits.warm_up.get_or_insert(DEFAULT_LOAD_TIMEOUT);
         self.limits.queues_loads = true;
-        let slots = Semaphore::new(self.max_loads.min(Semaphore::MAX_PERMITS));
+        let slots = Semaphore::new(self.max_loads.unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS));
         let open = Arc::new(OpenItems::default());
 
         let shared = Arc::new((Arc::clone(&open), slots, load, save));
@@ -240,10 +240,11 @@ impl<T: Item> SystemBuilder<T> {
 
     async fn declare(self, handler: Option<Handler>) -> Result<System<T>, Error> {
         let Self { agent, name, kind, items, limits, max_loads, replaces } = self;
-        if max_loads == 0 || (max_loads < usize::MAX && handler.is_some() && !limits.queues_loads) {
-            return Err(Error::invalid(format!(
-                "`max_loads` of {name} has to be 1 or more, and needs `serve`"
-            )));
+        if max_loads == Some(0) {
+            return Err(Error::invalid(format!("`max_loads` of {name} has to be 1 or more")));
+        }
+        if max_loads.is_some() && handler.is_some() && !limits.queues_loads {
+            return Err(Error::invalid(format!("`max_loads` of {name} has no effect without `serve`")));
         }
         if replaces.as_ref() == Some(&name) {
             return Err(Error::invalid(format!(

@@ -215,11 +215,14 @@ impl Agent {
     }
 
     fn report_failure(&mut self, driver: &mut Driver, item: ItemId, error: &HandlerError) {
+        let text = format!("the handler of {} {error}", full_name(&driver.node, item));
         if let Some(at) = driver.node.item_ref(item) {
             let system = &driver.node.model().systems[at.system].name;
-            let text = format!("the handler of {} {error}", full_name(&driver.node, item));
             self.log.handler_failed(system, &text, self.env.now());
             self.metrics.count_failure(system);
+        } else {
+            // A removed item does not run again, so this line needs no limit.
+            tracing::warn!("{text}");
         }
 
         let why = format!("the handler {error}");

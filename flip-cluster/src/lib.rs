@@ -153,9 +153,9 @@
 //! | a member declares another number of shards | it gets `ErrorKind::Conflict`, and serves none; see `SystemBuilder::replaces` |
 //! | a process has another secret | `join` waits, and logs why; see `Builder::also_accept` |
 //!
-//! A cluster has three voters, or five once five members serve. One that has begun alone keeps its one voter until it has three
-//! members. So three members survive one death at
-//! a time, and five survive two. Members that only observe vote only to make up three, and those with
+//! A cluster has three voters, or five once five members serve. One that has begun alone keeps its
+//! one voter until it has three members. So three members survive one death at a time, and five
+//! survive two. Members that only observe vote only to make up three, and those with
 //! `Builder::votes(false)` never do. The voters are spread over the zones that `Builder::zone`
 //! names, or else over subnets. Without `state_dir`, a cluster whose members all stop begins anew:
 //! it has forgotten added items, and its tokens grow only if the wall clock has.

@@ -138,7 +138,7 @@ pub enum NodeInput<'a> {
     Host(HostState<'a>),
 }
 
-/// What an operator asks of one item.
+/// An operator's request for one item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ItemAction {
     /// Takes it down on all servers.
@@ -188,7 +188,7 @@ pub enum ChangeMode {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProgramSystems(pub BTreeMap<String, SystemRole>);
 
-/// What a program has yet to do before it is ready.
+/// The reason why a program is not ready yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ProgramWait {
     /// It may still declare a system.

@@ -18,7 +18,7 @@ mod scenario;
 mod step;
 
 pub use self::heap::CountingAllocator;
-pub use self::meter::{CpuLimit, thread_cpu_time};
+pub use self::meter::CpuLimit;
 pub use self::report::{Cost, EventReport, Report, RestReport};
 pub use self::scenario::{SECRET, Scenario};
 pub use self::step::Step;

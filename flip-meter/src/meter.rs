@@ -25,9 +25,9 @@ use flip::test::{Instrumentation, MemberTask};
 use flip_core::Node;
 use flip_core::internal::item_visits;
 use flip_core::tally::Counters;
+use flip_runtime::clock::thread_cpu_time;
 use flip_runtime::environment::Endpoint;
 use flip_runtime::os::lock;
-use rustix::time::{ClockId, clock_gettime};
 use tokio::time::{Instant, sleep};
 
 use crate::{heap, network};
@@ -233,10 +233,4 @@ impl Instrumentation for Meter {
         account.generation = node.generation();
         account.counters.clone_from(node.counters());
     }
-}
-
-/// Returns the processor time that this thread has used.
-#[must_use]
-pub fn thread_cpu_time() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }

@@ -20,12 +20,13 @@ use std::time::Duration;
 use anyhow::Context as _;
 use flip::test::Network;
 use flip::{Builder, Cluster, Lease, Profile, Shard, System};
+use flip_runtime::clock::thread_cpu_time;
 use flip_runtime::os::lock;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::ledger::{self, Ledger, StepLedger};
-use crate::meter::{Account, Meter, thread_cpu_time};
+use crate::meter::{Account, Meter};
 use crate::report::{AccountChanges, Cost, EventReport, Report, RestReport, rounded};
 use crate::step::Step;
 

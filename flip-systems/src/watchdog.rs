@@ -1,5 +1,5 @@
-//! The way to the unit `flip-watchdog`, which resets this host if an item with `"fence": "watchdog"`
-//! is not down in time (rule R17).
+//! The way to the unit `flip-watchdog`, which resets this host if an item with `"fence":
+//! "watchdog"` is not down in time (rule R17).
 //!
 //! Each [`WatchdogOrder`] is a datagram of JSON to a socket of systemd, which starts the unit. The
 //! unit answers a sender that has an address, once systemd has the deadline.
@@ -84,7 +84,7 @@ fn describe_socket_error(error: &io::Error) -> String {
 /// Checks that this host could reset itself in time, even if its kernel hangs. It arms nothing.
 ///
 /// # Errors
-/// What is missing, in one line for the operator.
+/// If something is missing: one line that tells the operator.
 pub async fn check_host() -> Result<(), String> {
     connect().map_err(|error| describe_socket_error(&error))?;
     let properties = tokio::time::timeout(ANSWER_TIMEOUT, manager_properties()).await;
@@ -108,7 +108,8 @@ async fn manager_properties() -> Result<String, String> {
     }
 }
 
-/// The device has the last word: systemd goes on without one, and a driver may round the timeout up.
+/// The device has the last word: systemd goes on without one, and a driver may round the timeout
+/// up.
 fn check_device(properties: &str, devices: &Path) -> Result<(), String> {
     let property =
         |name: &str| properties.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));

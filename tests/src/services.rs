@@ -111,8 +111,8 @@ impl ServiceLab {
         self.boot_with_config(host, program, &self.config(lease, system))
     }
 
-    /// Like [`Self::boot_with_flip`], with the handler of `services` and the default lease. The `drop`
-    /// address `vip(1)` is beside the service.
+    /// Like [`Self::boot_with_flip`], with the handler of `services` and the default lease. The
+    /// `drop` address `vip(1)` is beside the service.
     ///
     /// # Errors
     /// When the machine does not boot.

@@ -1,5 +1,5 @@
-//! Keeps [the watchdog](crate::commands::watchdog) armed for each item with `"fence": "watchdog"` that
-//! may be up, at the deadline that the node gives.
+//! Keeps [the watchdog](crate::commands::watchdog) armed for each item with `"fence": "watchdog"`
+//! that may be up, at the deadline that the node gives.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;

@@ -88,8 +88,8 @@ impl ServiceNotifier {
         self.notify(&[SupervisorNotice::Extend(by)]);
     }
 
-    /// Makes the unit fail after `timeout`, unless this is called again. Returns whether the manager
-    /// has got that.
+    /// Makes the unit fail after `timeout`, unless this is called again. Returns whether the
+    /// manager has got that.
     pub fn set_watchdog(&self, timeout: Duration) -> bool {
         let notice = format!("READY=1\nWATCHDOG_USEC={}\n", timeout.as_micros());
         self.socket.send(notice.as_bytes()).is_ok()

@@ -108,7 +108,8 @@ async fn a_move_waits_for_the_requests_that_have_the_state() {
     assert_eq!(store.lock().unwrap()[&shard], 1);
 }
 
-/// Returns how long it takes from the first of 200 loads, which sleep for 2 s, until all are served.
+/// Returns how long it takes from the first of 200 loads, which sleep for 2 s, until all are
+/// served.
 async fn time_to_load(max_loads: usize) -> Duration {
     let cluster = Cluster::local().await.unwrap();
     let began = Arc::new(std::sync::OnceLock::new());

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{Failback, Item, ItemProperty, Model};
 use crate::base::id::ItemRef;
 
-/// What an operator has asked of an item.
+/// The mode into which an operator has put an item.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]

@@ -19,7 +19,8 @@ pub(super) const STOP_TIMEOUT_FORM: DurationForm = DurationForm::millis(bounds::
 pub(super) const FENCE_FORM: OneOf<bool> = OneOf(&[("none", false), ("watchdog", true)]);
 const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Gives each item its time to stop and its fence. The defaults of `isolated` must have been applied.
+/// Gives each item its time to stop and its fence. The defaults of `isolated` must have been
+/// applied.
 pub(super) fn apply(
     root: &JsonNode,
     parsed: &mut ParsedConfig,

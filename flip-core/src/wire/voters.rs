@@ -59,7 +59,7 @@ pub(crate) enum VoterMessage {
     ClaimWithStop(SetId, DiskId, Option<u64>, Claim, StopTerms),
 }
 
-/// What a claim says of items with a `stop_timeout`.
+/// The terms of a claim for items with a `stop_timeout`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub(crate) struct StopTerms {
     pub(crate) timeout_ms: u32,

@@ -163,8 +163,8 @@ impl Gossip {
         }
 
         let others = self.other_reporters(cx, item).filter(|server| members.view.is_up(*server));
-        let state_on = |server| self.facts.of(server).held.get(&item).map(|(state, _)| *state);
-        others.chain([cx.config.me]).find(|server| state_on(*server) == Some(ItemState::Unclean))
+        let is_unclean = |server: &usize| self.last_reported_state(*server, item) == Some(ItemState::Unclean);
+        others.chain([cx.config.me]).find(is_unclean)
     }
 
     /// Returns the server on which an item is unclean, with a flag or without.

@@ -161,6 +161,11 @@ impl Gossip {
         self.current_facts(members, server)?.held.get(&item).copied()
     }
 
+    /// Returns the last state of an item that a server has reported, even in an earlier generation.
+    pub(crate) fn last_reported_state(&self, server: usize, item: ItemId) -> Option<ItemState> {
+        self.facts.of(server).held.get(&item).map(|(state, _)| *state)
+    }
+
     /// Records for the operator which items a server held when it was declared down.
     pub(crate) fn record_lost_items(&mut self, cx: &mut Ctx, server: usize, at: Time) {
         let server_hash = cx.hash_of(server);

@@ -125,16 +125,19 @@ impl NodeLeases {
     /// Returns the last lease of a claimed item that has a time to stop, even if it has ended.
     pub(crate) fn last_term_with_stop(&self, cx: &Ctx, at: ItemRef) -> Option<LeaseTerm> {
         let position = cx.item_index.at(at);
-        self.stops.claimed.get(&position)?;
-        // After a gap, further grants do not revive the lease. A refusal by a voter that has restarted
-        // ends it early, but does not shorten what was promised.
-        let held_until = self.held_until(position)?;
-        let until = self
-            .holder
-            .deadline(position)
-            .filter(|_| cx.now < held_until)
-            .unwrap_or_default()
-            .max(held_until);
+        if !self.stops.claimed.contains_key(&position) {
+            return None;
+        }
+
+        // After a gap, further grants do not revive the lease. A refusal by a voter that has
+        // restarted ends it early, but does not shorten what was promised.
+        let mut until = self.held_until(position)?;
+        if cx.now < until
+            && let Some(deadline) = self.holder.deadline(position)
+        {
+            until = until.max(deadline);
+        }
+
         let stop = Some(self.stops.of_lease(position, until)?);
         Some(LeaseTerm { until, length: self.holder.length(cx.now), stop })
     }
@@ -221,8 +224,8 @@ impl NodeLeases {
         self.stops.withheld = items;
     }
 
-    /// Returns for how long a new holder has to wait for a stop that no promise for its item covers:
-    /// that of another item, or that of a holder which this voter has forgotten.
+    /// Returns for how long a new holder has to wait for a stop that no promise for its item
+    /// covers: that of another item, or that of a holder which this voter has forgotten.
     pub(super) fn wait_for_stops(&self, cx: &Ctx, claim: &ItemClaim) -> Duration {
         if claim.stop.is_some_and(|terms| terms.is_held)
             || self.voter.promised_to(claim.position, cx.now) == Some(claim.claimant)

@@ -27,8 +27,8 @@ use crate::config::{ItemProperty, Model, ModelItem, bounds};
 
 /// The longest `RuntimeWatchdogSec=` of a host that may hold an item with a fence.
 pub const MAX_WATCHDOG_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a reset may take. systemd may be late by one timeout of the device, and then hang in its
-/// last `sync`.
+/// How long a reset may take. systemd may be late by one timeout of the device, and then hang in
+/// its last `sync`.
 pub const RESET_TIMEOUT: Duration = MAX_WATCHDOG_TIMEOUT.saturating_mul(2);
 /// The longest time for which a voter keeps a promise after its lease.
 pub const MAX_STOP_PERIOD: Duration =

@@ -116,8 +116,8 @@ impl ScriptCaller {
         self.engine.script(&self.alive)?.declarations.preflight_interval
     }
 
-    /// Calls `preflight` for each address of an item, up to the first failure. The watchdog is tested
-    /// first, if the item needs it.
+    /// Calls `preflight` for each address of an item, up to the first failure. The watchdog is
+    /// tested first, if the item needs it.
     pub(in crate::lua) async fn preflight(&self, item: usize, reason: &str) -> Result<(), String> {
         if self.needs_watchdog(item) {
             crate::watchdog::check_host().await?;

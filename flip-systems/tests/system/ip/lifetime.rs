@@ -350,12 +350,6 @@ fn a_sibling_keeps_what_it_took_over() {
     });
 }
 
-/// Returns the CPU time of this thread, user and system.
-fn cpu() -> Duration {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
-    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
-}
-
 fn thousand(v6: bool) -> Vec<String> {
     let name =
         |n| if v6 { format!("2001:db8:8::{n:x}") } else { format!("10.8.{}.{}", n / 250, n % 250 + 1) };
@@ -380,15 +374,15 @@ fn a_thousand_addresses_are_refreshed_together() {
             // The first announcements are not part of the measurement.
             sleep(Duration::from_millis(5200)).await;
             const ROUNDS: u32 = 6;
-            let (mut spent, mut longest, before) = (Duration::ZERO, Duration::ZERO, cpu());
+            let (mut spent, mut longest, before) = (Duration::ZERO, Duration::ZERO, clock::thread_cpu_time());
             for _ in 0..ROUNDS {
-                let (start, at) = (cpu(), Instant::now());
+                let (start, at) = (clock::thread_cpu_time(), Instant::now());
                 assert_eq!(refresh(&systems, &all, leased(60, Duration::from_secs(20))), [] as [usize; 0]);
-                spent += cpu() - start;
+                spent += clock::thread_cpu_time() - start;
                 longest = longest.max(at.elapsed());
                 sleep(Duration::from_millis(500)).await;
             }
-            let rest = cpu() - before - spent;
+            let rest = clock::thread_cpu_time() - before - spent;
             println!(
                 "{}: {} addresses: {:?} of CPU per refresh of all, at most {longest:?} long; the monitor {:?}",
                 if v6 { "IPv6" } else { "IPv4" },

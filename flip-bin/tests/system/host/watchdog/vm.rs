@@ -14,7 +14,8 @@ use serde_json::json;
 use super::{ARM, Site, TIMEOUT, await_command, report, service};
 use crate::support::{flip, in_repository};
 
-/// The variable that names Debian's unpacked kernel package. `scripts/dev/check --long=real` sets it.
+/// The variable that names Debian's unpacked kernel package. `scripts/dev/check --long=real` sets
+/// it.
 const KERNEL: &str = "FLIP_VM_KERNEL";
 const PANIC: &str = "echo c >/proc/sysrq-trigger";
 

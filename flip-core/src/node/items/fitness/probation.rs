@@ -51,7 +51,7 @@ pub(crate) struct Probation {
     /// The systems of which this member has once served its share.
     ready_systems: BTreeSet<String>,
     has_been_ready: bool,
-    /// What was missing when it was last found not to be ready.
+    /// The reason why the program was last found not to be ready.
     wait: ProgramWait,
     /// How often it has become suspect since it was last ready.
     failed_attempts: u32,

@@ -1,7 +1,8 @@
 //! Decides when a host resets itself for an item with `"fence": "watchdog"` (rule R17).
 //!
 //! The driver arms the watchdog before each `alive` hook of such an item, and fails the hook if it
-//! cannot. It keeps the watchdog at [`Items::reset_deadline`], and disarms it when the item is down.
+//! cannot. It keeps the watchdog at [`Items::reset_deadline`], and disarms it when the item is
+//! down.
 //!
 //! The item's promises outlast that reset. So a failed stop sets no unclean flag, which would keep
 //! the successor waiting for an operator.
@@ -18,7 +19,7 @@ use crate::node::items::base::LowerLayers;
 use crate::node::items::hooks::restart::Restart;
 use crate::node::items::steps::next::ItemDemand;
 
-/// What follows for the watchdog from an item's hooks since it last came here.
+/// The history of an item's hooks since it last came here, as far as the watchdog needs it.
 #[derive(Clone, Copy, Debug, Default, Hash)]
 pub(crate) struct ItemWatchdog {
     state: WatchdogState,

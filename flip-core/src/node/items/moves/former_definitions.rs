@@ -140,7 +140,8 @@ impl Items {
                 former.seen_at = now;
             }
 
-            let is_reported_active = |server| published_state(base, server, *id) == Some(ItemState::Active);
+            let is_reported_active =
+                |server| base.gossip.last_reported_state(server, *id) == Some(ItemState::Active);
             former.server.is_some()
                 || (now < former.seen_at + REPORT_DELAY
                     && base.gossip.other_reporters(&base.cx, *id).any(is_reported_active))
@@ -178,7 +179,7 @@ impl Items {
 
         gossip.other_reporters(cx, id).find(|server| {
             let record = members.view.get(*server);
-            let state = published_state(base, *server, id);
+            let state = base.gossip.last_reported_state(*server, id);
             let is_silent = record.life == Liveness::Down || gossip.current_facts(members, *server).is_none();
             let has_this_config = members.is_config_known(*server) && !members.has_other_config(*server);
 
@@ -202,9 +203,4 @@ impl Items {
             ItemState::Acquiring | ItemState::Releasing | ItemState::Unclean => true,
         }
     }
-}
-
-/// Returns the last state that a server has reported, even if it is down.
-fn published_state(base: &LowerLayers, server: usize, id: ItemId) -> Option<ItemState> {
-    base.gossip.facts.of(server).held.get(&id).map(|(state, _)| *state)
 }

@@ -12,6 +12,7 @@ pub mod quorum;
 pub(crate) mod scale;
 pub(crate) mod secret;
 pub(crate) mod shell;
+pub(crate) mod sorted_map;
 pub mod text;
 pub mod time;
 pub(crate) mod voter_set;

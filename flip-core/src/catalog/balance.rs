@@ -18,13 +18,14 @@
 
 mod even_out;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::entry::{CatalogKey, HomeKey};
 use super::store::Catalog;
 use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::member_stage::MemberStage;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::{Failback, ItemProperty, Model, ModelSystem, SystemKind};
 use crate::placement::{self, Homes};
@@ -143,7 +144,7 @@ fn rounds<'a, S: BalanceSource>(
     systems.filter_map(move |system| {
         let mut members = placement::members(config, system);
         members.retain(|server| source.is_available(*server));
-        let (homes, new_homes) = (Homes::new(config, system), BTreeMap::new());
+        let (homes, new_homes) = (Homes::new(config, system), SortedMap::new());
         (!members.is_empty()).then_some(Round { config, catalog, source, system, members, homes, new_homes })
     })
 }
@@ -159,7 +160,7 @@ struct Round<'a, S> {
     /// The homes before the round.
     homes: Homes,
     /// The homes that the round has changed, by item.
-    new_homes: BTreeMap<usize, usize>,
+    new_homes: SortedMap<usize, usize>,
 }
 
 impl<S: BalanceSource> Round<'_, S> {

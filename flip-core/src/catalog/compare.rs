@@ -17,7 +17,7 @@
 mod describe;
 mod other_files;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use serde_json::Value;
 
@@ -26,6 +26,7 @@ pub(crate) use self::describe::{PER_HOST_INTERFACE_HINT, describe_changes_by_ser
 use super::entry::CatalogKey;
 use super::file::{FileLayer, parse_value};
 use super::list::{ConflictingEntry, EntryOrigin, ListedValue, Listing};
+use crate::base::sorted_map::SortedMap;
 
 /// The changes that a config file would make in the running cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -96,11 +97,11 @@ impl Listing {
     /// Returns what a file would change on a server. `conflicting` has the entries in which that
     /// server differs from this listing, and is empty for the asked server itself.
     fn changes_on_server(&self, file: &FileLayer, conflicting: &[ConflictingEntry]) -> EntryChanges {
-        let mut running_there: BTreeMap<CatalogKey, Option<&Value>> =
+        let mut running_there: SortedMap<CatalogKey, Option<&Value>> =
             conflicting.iter().map(|entry| (entry.key(), entry.value.as_ref())).collect();
-        let mut in_file: BTreeMap<&CatalogKey, Value> =
+        let mut in_file: SortedMap<&CatalogKey, Value> =
             file.parts.by_key.iter().map(|(key, value)| (key, parse_value(value))).collect();
-        let moved: BTreeMap<CatalogKey, Value> = self.moved_items().collect();
+        let moved: SortedMap<CatalogKey, Value> = self.moved_items().collect();
 
         let mut changes = EntryChanges::default();
         for (key, entry) in self.entries() {

@@ -12,7 +12,7 @@
 //! | a system | `servers` |
 //! | an item | `servers`, `prefer`, and the server id in a list like `["a", "10.0.0.9"]` |
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde_json::{Map, Value};
@@ -23,6 +23,7 @@ use super::entry::{CatalogKey, LamportStamp};
 use super::file::{self, parse_value};
 use super::store::Catalog;
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::config::is_ip_in_json;
 
 impl CatalogTransaction {
@@ -185,15 +186,15 @@ fn top_level_patch(before: &Value, after: &Value) -> Map<String, Value> {
 /// The servers and systems of a catalog, and the servers that were just removed.
 struct DefinedNames {
     /// The systems of each server.
-    servers: BTreeMap<String, BTreeSet<String>>,
+    servers: SortedMap<String, BTreeSet<String>>,
     /// The settings of each system, as JSON.
-    systems: BTreeMap<String, Arc<str>>,
+    systems: SortedMap<String, Arc<str>>,
     removed_servers: BTreeSet<String>,
 }
 
 impl DefinedNames {
     fn new(effective: &EffectiveEntries, servers_before: &[String]) -> Self {
-        let servers: BTreeMap<_, _> =
+        let servers: SortedMap<_, _> =
             effective.servers.iter().map(|(id, value)| (id.clone(), systems_of(value))).collect();
         let systems = effective.systems.iter().map(|system| (system.name.clone(), system.value.clone()));
         let removed_servers =

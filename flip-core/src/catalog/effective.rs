@@ -4,13 +4,14 @@
 //!
 //! A *freeze* stops all moves of items that no failure requires.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::entry::{CatalogKey, CatalogRecord, HomeKey, LamportStamp};
 use super::file::FileLayerSystem;
 use super::store::Catalog;
 use crate::base::id::ItemId;
+use crate::base::sorted_map::SortedMap;
 use crate::config::ItemMode;
 
 /// The entries in effect, in listed order: those of the file, then the added ones, the oldest
@@ -21,11 +22,11 @@ pub(super) struct EffectiveEntries {
     pub servers: Vec<(String, Arc<str>)>,
     pub systems: Vec<EffectiveSystem>,
     /// By system and item, the id of the server that is its home.
-    pub homes: BTreeMap<(String, String), Arc<str>>,
+    pub homes: SortedMap<(String, String), Arc<str>>,
     /// By system and item, the id of the server on which the item stays instead of going home.
-    pub stays: BTreeMap<(String, String), Arc<str>>,
+    pub stays: SortedMap<(String, String), Arc<str>>,
     /// The items that are stopped or paused.
-    pub modes: BTreeMap<ItemId, ItemMode>,
+    pub modes: SortedMap<ItemId, ItemMode>,
     pub freeze: Option<Arc<str>>,
 }
 
@@ -151,7 +152,7 @@ impl Catalog {
             }
         }
 
-        let positions: BTreeMap<String, usize> =
+        let positions: SortedMap<String, usize> =
             effective.systems.iter().enumerate().map(|(at, system)| (system.name.clone(), at)).collect();
         for (_, key, value) in added {
             // An item is left out if its system was removed meanwhile.

@@ -7,7 +7,7 @@
 //! text of the layer, but is no entry of the catalog until the federation assigns it to this
 //! cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde_json::Value;
@@ -17,6 +17,7 @@ use super::local::LocalSettings;
 use super::merge::hash_of_entries;
 use crate::base::hash::finalize_u64;
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::config;
 
 /// The layer of entries from a config file. The layer with the higher version replaces the other
@@ -41,7 +42,7 @@ pub(super) struct FileParts {
     pub servers: Vec<(String, Arc<str>)>,
     pub systems: Vec<FileLayerSystem>,
     /// All entries by key.
-    pub by_key: BTreeMap<CatalogKey, Arc<str>>,
+    pub by_key: SortedMap<CatalogKey, Arc<str>>,
     /// True if items of scripts are left out, because their key `global` gives them to a
     /// federation.
     pub omits_global_script_items: bool,
@@ -213,7 +214,7 @@ fn split_into_parts(root: &Value, global_key: GlobalKey) -> Option<FileParts> {
 
     // The rest of the file is the cluster's settings.
     let cluster: Arc<str> = canonical_json(&Value::Object(root)).into();
-    let mut by_key = BTreeMap::from([(CatalogKey::Cluster, cluster)]);
+    let mut by_key = SortedMap::from([(CatalogKey::Cluster, cluster)]);
     for (id, value) in &servers {
         by_key.insert(CatalogKey::Server(id.clone()), Arc::clone(value));
     }

@@ -5,9 +5,9 @@
 //! does not depend on the order of the records, and a record can be subtracted from it again.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 use super::entry::{CatalogKey, CatalogRecord, LamportStamp};
+use crate::base::sorted_map::SortedMap;
 
 /// Number of parts in which two catalogs are compared, so that only different parts are sent.
 pub const BUCKETS: usize = 1024;
@@ -22,7 +22,7 @@ pub(crate) fn bucket(key_hash: u64) -> u16 {
 #[derive(Clone, Debug)]
 pub(super) struct RecordTable {
     /// The buckets that are not empty, each sorted by key.
-    buckets: BTreeMap<u16, Vec<Slot>>,
+    buckets: SortedMap<u16, Vec<Slot>>,
     /// For each bucket, the sum of the hashes of its records.
     sums: Vec<u64>,
     len: usize,
@@ -48,7 +48,7 @@ impl Slot {
 
 impl RecordTable {
     pub(super) fn new() -> Self {
-        Self { buckets: BTreeMap::new(), sums: vec![0; BUCKETS], len: 0 }
+        Self { buckets: SortedMap::new(), sums: vec![0; BUCKETS], len: 0 }
     }
 
     pub(super) const fn len(&self) -> usize {

@@ -23,7 +23,6 @@ mod file_conflicts;
 mod removals;
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 use self::file_conflicts::ConflictingFile;
@@ -35,6 +34,7 @@ use super::records::{BUCKETS, RecordTable};
 use crate::base::hash::finalize_u64;
 use crate::base::id::ServerHash;
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 
 /// The whole catalog, as one server knows it.
 #[derive(Clone, Debug)]
@@ -54,7 +54,7 @@ pub struct Catalog {
     /// True if no edit is missing, except for those that are being sent.
     complete: bool,
     /// Servers whose file has the same version and other content.
-    file_conflicts: BTreeMap<ServerHash, ConflictingFile>,
+    file_conflicts: SortedMap<ServerHash, ConflictingFile>,
     /// True if the server has started with a file that names fewer voters than before, which
     /// counts like an edit with `--force`. It is not stored.
     pub(crate) has_deleted_voters: bool,
@@ -136,7 +136,7 @@ impl Catalog {
             max_tombstone_count: 0,
             past_removals: PastRemovals::default(),
             complete: false,
-            file_conflicts: BTreeMap::new(),
+            file_conflicts: SortedMap::new(),
             has_deleted_voters: false,
             file_rejection: None,
             own_files: OwnFiles::default(),

@@ -11,7 +11,6 @@
 //! (`warn_dangling`).
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::forms::{Custom, Optional, ValueForm};
@@ -25,6 +24,7 @@ use super::rows::settings;
 use super::source::LocatedValue;
 use super::{Item, SystemKind, bounds, handlers, ip, parse_vip};
 use crate::base::id::ItemId;
+use crate::base::sorted_map::SortedMap;
 
 /// The constraints on the placement of an item, other than its home.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -116,7 +116,7 @@ pub(super) struct ConstraintResolver<'p> {
     /// The system's constraints, for items without their own.
     system_constraints: Option<Arc<PlacementConstraints>>,
     /// The names of the items, by name and address.
-    item_names: OnceCell<BTreeMap<String, &'p str>>,
+    item_names: OnceCell<SortedMap<String, &'p str>>,
 }
 
 impl<'p> ConstraintResolver<'p> {
@@ -317,8 +317,8 @@ impl<'p> ConstraintResolver<'p> {
 }
 
 /// Returns the name of each item, by its name and by its addresses.
-fn index_item_names(system: &ParsedSystem) -> BTreeMap<String, &str> {
-    let mut all = BTreeMap::new();
+fn index_item_names(system: &ParsedSystem) -> SortedMap<String, &str> {
+    let mut all = SortedMap::new();
     for item in &system.items {
         let name = item.name.value.as_str();
         all.extend(item.addresses.iter().map(|part| (part.net.addr().to_string(), name)));

@@ -10,7 +10,7 @@
 //! All servers have the same names, but each server resolves them itself. So nothing that servers
 //! compare may depend on a DNS answer.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -20,6 +20,7 @@ use jsonc_parser::ast::Value;
 use super::ItemStore;
 use super::raw::JsonNode;
 use super::{Config, DEFAULT_PORT, Server};
+use crate::base::sorted_map::SortedMap;
 
 /// The address of a server whose host name is not resolved yet.
 pub(super) const UNRESOLVED_IP: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
@@ -116,7 +117,7 @@ impl Server {
 /// line for each name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResolvedHosts {
-    by_name: BTreeMap<String, Vec<IpAddr>>,
+    by_name: SortedMap<String, Vec<IpAddr>>,
     /// The address at which this server listens. It replaces the DNS answer for this server's own
     /// host name, because a host's own name may resolve to a loopback address.
     local_ip: Option<IpAddr>,
@@ -277,7 +278,7 @@ impl fmt::Display for ResolvedHosts {
 /// Returns the addresses in a DNS answer that a server may have, all of one family.
 fn usable_addresses(
     answer: &[IpAddr],
-    floating_ips: &BTreeMap<IpAddr, String>,
+    floating_ips: &SortedMap<IpAddr, String>,
     prefer_v6: bool,
 ) -> Vec<IpAddr> {
     // A floating IP moves between servers, so it cannot be the address of one server.
@@ -291,8 +292,8 @@ fn usable_addresses(
 }
 
 /// Returns the floating IPs of all items, each with the name of its item.
-fn item_addresses(config: &Config<impl ItemStore>) -> BTreeMap<IpAddr, String> {
-    let mut addresses = BTreeMap::new();
+fn item_addresses(config: &Config<impl ItemStore>) -> SortedMap<IpAddr, String> {
+    let mut addresses = SortedMap::new();
     for item in config.systems.iter().flat_map(|system| system.items.views()) {
         let Some(ip) = item.ip else { continue };
         for part in &ip.parts {

@@ -16,6 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::{ItemRef, ShortId};
+use crate::base::sorted_map::SortedMap;
 use crate::config::{Config, ItemChanges, ItemList, Model};
 
 /// The new position for each old one; none if the new config does not have it.
@@ -204,9 +205,14 @@ impl IndexMap {
 
     /// Reindexes a map whose keys are servers.
     pub fn by_server<V>(&self, table: &mut BTreeMap<usize, V>) {
-        let is_in_range = table.last_key_value().is_none_or(|(last, _)| *last < self.servers.len());
+        rekey(table, |server| self.server(server));
+    }
+
+    /// Like [`Self::by_server`], for the maps of this crate.
+    pub(crate) fn map_of_servers<V>(&self, table: &mut SortedMap<usize, V>) {
+        let is_in_range = table.keys().next_back().is_none_or(|last| *last < self.servers.len());
         if !self.keeps_servers || !is_in_range {
-            rekey(table, |server| self.server(server));
+            table.rekey(|server| self.server(server));
         }
     }
 
@@ -219,6 +225,13 @@ impl IndexMap {
     pub fn by_item<V>(&self, table: &mut BTreeMap<ItemRef, V>) {
         if !self.keeps_items {
             rekey(table, |item| self.item(item));
+        }
+    }
+
+    /// Like [`Self::by_item`], for the maps of this crate.
+    pub(crate) fn map_of_items<V>(&self, table: &mut SortedMap<ItemRef, V>) {
+        if !self.keeps_items {
+            table.rekey(|item| self.item(item));
         }
     }
 

@@ -6,7 +6,6 @@
 //! of that message, such as "an array of checks". Since a reader has reported its error, callers
 //! only pass its `None` on with `?`.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::ops::RangeInclusive;
 
@@ -21,6 +20,7 @@ use super::problem::Problems;
 use super::reference;
 use super::secrets::Place;
 use super::source::{LocatedValue, SourceLocation, Span};
+use crate::base::sorted_map::SortedMap;
 
 /// Standard JSON with comments and trailing commas. Other extensions are off, because people type
 /// them by mistake.
@@ -149,7 +149,7 @@ impl<'t> JsonNode<'t> {
     pub(super) fn entries(&self, expected: &str, problems: &mut Problems) -> Option<Vec<JsonEntry<'t>>> {
         let Value::Object(object) = self.value else { return self.invalid(expected, problems) };
 
-        let mut seen = BTreeMap::new();
+        let mut seen = SortedMap::new();
         let mut entries = Vec::new();
         for property in &object.properties {
             let key = property.name.as_str();

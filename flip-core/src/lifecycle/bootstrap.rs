@@ -11,7 +11,6 @@
 //! In every state, this server also answers the requests of other seeds. At first it listens for
 //! *beacons*, the datagrams by which an existing cluster shows itself (`listener`).
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -25,6 +24,7 @@ use super::interface::{
 use super::join::JoinResult;
 use super::listener::BeaconListener;
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::catalog::{BootstrapSettings, Catalog};
 use crate::config::JoinConfig;
@@ -41,7 +41,7 @@ pub(super) struct BootstrapRounds {
     /// None if the driver has no socket for datagrams.
     listener: Option<BeaconListener>,
     /// The seeds that have accepted no connection, and since when.
-    silent_since: BTreeMap<SocketAddr, Time>,
+    silent_since: SortedMap<SocketAddr, Time>,
     /// Since when the seeds have lacked most of the founders for which this server has voted.
     lacks_founders_since: Option<Time>,
     /// The time of the first input, before which the driver has bound this server's port.
@@ -55,7 +55,7 @@ enum State {
     Resolving(u64),
     /// The seeds that have not answered, by the id of the exchange, and the frames of the others.
     Querying {
-        pending: BTreeMap<u64, SocketAddr>,
+        pending: SortedMap<u64, SocketAddr>,
         frames: Vec<(SocketAddr, Vec<u8>)>,
     },
     Joining(Box<Attempt>),
@@ -78,7 +78,7 @@ impl BootstrapRounds {
             bootstrap,
             deadline,
             listener: None,
-            silent_since: BTreeMap::new(),
+            silent_since: SortedMap::new(),
             lacks_founders_since: None,
             bound_at: None,
             is_dns_late: false,
@@ -255,7 +255,7 @@ impl BootstrapRounds {
             BootstrapStep::Found(catalog) => return Some(Ok(catalog)),
             BootstrapStep::Ask(requests) if requests.is_empty() => return self.on_responses(cx, &[]),
             BootstrapStep::Ask(requests) => {
-                let mut pending = BTreeMap::new();
+                let mut pending = SortedMap::new();
                 for (seed, frame) in requests {
                     let id = cx.exchange(seed, frame);
                     pending.insert(id, seed);

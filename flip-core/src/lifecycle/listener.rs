@@ -10,13 +10,13 @@
 //!
 //! A beacon is an empty datagram, and proves nothing. Only the answer is authenticated.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::RETRY_DELAY;
 use super::interface::{Context, LifecycleOutput};
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 
 /// How long there must be no beacon before a seed bootstraps.
@@ -28,7 +28,7 @@ const MAX_SENDERS: usize = 64;
 
 pub(super) struct BeaconListener {
     started: Time,
-    senders: BTreeMap<SocketAddr, Sender>,
+    senders: SortedMap<SocketAddr, Sender>,
 }
 
 struct Sender {
@@ -54,7 +54,7 @@ impl Sender {
 impl BeaconListener {
     pub(super) fn start(cx: &mut Context) -> Self {
         cx.emit(LifecycleOutput::ReceiveDatagram);
-        Self { started: cx.now, senders: BTreeMap::new() }
+        Self { started: cx.now, senders: SortedMap::new() }
     }
 
     pub(super) fn on_datagram(&mut self, cx: &mut Context, from: SocketAddr) {

@@ -2,10 +2,9 @@
 //! the same server. It is enough if one of two items names the other. Items and servers are given
 //! by their positions in the config.
 
-use std::collections::BTreeMap;
-
 use super::HolderList;
 use crate::base::id::ItemId;
+use crate::base::sorted_map::SortedMap;
 use crate::config::{ItemList, ItemProperty};
 
 /// Returns the positions of the items that are never on one server with this one.
@@ -14,17 +13,17 @@ pub(crate) fn conflicts_of(items: &ItemList, item: usize) -> Vec<usize> {
 }
 
 /// For each item of a system, the items that must not be on the same server (`apart`).
-pub(super) struct AntiAffinity(BTreeMap<usize, Vec<usize>>);
+pub(super) struct AntiAffinity(SortedMap<usize, Vec<usize>>);
 
 impl AntiAffinity {
     pub(super) fn new(items: &ItemList) -> Self {
-        let mut conflicts: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+        let mut conflicts: SortedMap<usize, Vec<usize>> = SortedMap::new();
         let constrained = items.with(ItemProperty::Constrained);
         if constrained.flat_map(|(_, item)| &item.placing).all(|placing| placing.apart.is_empty()) {
             return Self(conflicts);
         }
 
-        let by_id: BTreeMap<ItemId, usize> =
+        let by_id: SortedMap<ItemId, usize> =
             items.iter().enumerate().map(|(at, item)| (item.id, at)).collect();
         for (at, item) in items.iter().enumerate() {
             let apart = item.placing.iter().flat_map(|placing| &placing.apart);

@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::member_stage::MemberStage;
+use crate::base::sorted_map::SortedMap;
 use crate::config::{Model, ModelSystem};
 use crate::placement::check_results::compared_count;
 
@@ -53,7 +54,7 @@ const STAGE_MARKERS: [(MemberStage, ItemId); 4] = [
 pub(crate) struct FitnessReport {
     pub(crate) stage: MemberStage,
     /// The items against which something is known there.
-    pub(crate) items: BTreeMap<ItemRef, ItemFitness>,
+    pub(crate) items: SortedMap<ItemRef, ItemFitness>,
 }
 
 /// The fitness of one server for one item.
@@ -77,8 +78,8 @@ impl FitnessReport {
         let is_listed = |id: ItemId| unfit.contains_key(&id);
         let kind_of = |subject| marked_kinds().find(|kind| is_listed(fault_marker(*kind, subject)));
 
-        let mut items = BTreeMap::<_, ItemFitness>::new();
-        let mut system_kinds = BTreeMap::new();
+        let mut items = SortedMap::<_, ItemFitness>::new();
+        let mut system_kinds = SortedMap::new();
         for (&id, &fitness) in unfit {
             if let Some(at) = find_item(id) {
                 let of_system = system_kinds.entry(at.system).or_insert_with(|| {
@@ -109,7 +110,7 @@ impl FitnessReport {
     /// Returns the list for the wire.
     pub(crate) fn encode(&self, config: &Model) -> BTreeMap<ItemId, Fitness> {
         let mut unfit = BTreeMap::new();
-        let mut faults = BTreeMap::<usize, BTreeMap<FaultKind, Vec<ItemId>>>::new();
+        let mut faults = SortedMap::<usize, SortedMap<FaultKind, Vec<ItemId>>>::new();
         for (&at, item) in &self.items {
             let id = config.item_at(at).id;
             if item.fitness != Fitness::Fit {
@@ -211,7 +212,7 @@ fn system_subject(system: &ModelSystem) -> ItemId {
 }
 
 /// Returns the markers for the faults of a system's items.
-fn fault_markers(system: &ModelSystem, mut by_kind: BTreeMap<FaultKind, Vec<ItemId>>) -> Vec<ItemId> {
+fn fault_markers(system: &ModelSystem, mut by_kind: SortedMap<FaultKind, Vec<ItemId>>) -> Vec<ItemId> {
     // The marker of a system applies only to its unfit items.
     let of_unfit = by_kind.iter().filter(|(kind, _)| !kind.may_leave_fit());
     let commonest = of_unfit.max_by_key(|(_, items)| items.len()).map(|(kind, _)| *kind);

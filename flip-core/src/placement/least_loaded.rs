@@ -4,17 +4,16 @@
 //!
 //! Servers are given by their positions in the config, and a *load* is a number of items.
 
-use std::collections::BTreeMap;
-
 use crate::base::hash::mix_u64;
 use crate::base::id::{ItemId, ShortId};
 use crate::base::member_stage::MemberStage;
+use crate::base::sorted_map::SortedMap;
 use crate::config::Model;
 
 /// Servers grouped by their load, so that an item finds its server without a search through all of
 /// them.
 pub(super) struct ServersByLoad {
-    buckets: BTreeMap<Rank, Vec<Candidate>>,
+    buckets: SortedMap<Rank, Vec<Candidate>>,
 }
 
 /// The server with the lowest rank gets the next item.
@@ -42,7 +41,7 @@ impl ServersByLoad {
         load: &[usize],
         stage: impl Fn(usize) -> MemberStage,
     ) -> Self {
-        let mut buckets: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let mut buckets: SortedMap<_, Vec<_>> = SortedMap::new();
         for index in members {
             let server = &config.servers[*index];
             let candidate = Candidate { server: *index, short_id: server.short };

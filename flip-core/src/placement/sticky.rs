@@ -14,11 +14,10 @@
 //! 2. Leave each orphan without constraints with its present holder instead, if that is eligible.
 //! 3. While the loads are too uneven, move such items to their targets, one at a time.
 
-use std::collections::BTreeMap;
-
 use smallvec::smallvec;
 
 use crate::base::member_stage::MemberStage;
+use crate::base::sorted_map::SortedMap;
 use crate::placement::anti_affinity::AntiAffinity;
 use crate::placement::{Assignment, HolderList, Task, assign_items};
 
@@ -64,7 +63,7 @@ pub(super) fn assign_sticky(
     let plain_spread = load_spread(&members, &load);
 
     // Step 2: leave orphans with their holders.
-    let mut kept_by_holder: BTreeMap<usize, Vec<StickyItem>> = BTreeMap::new();
+    let mut kept_by_holder: SortedMap<usize, Vec<StickyItem>> = SortedMap::new();
     for index in orphans {
         let [target] = placed[index][..] else { continue };
         let item = examined[index];
@@ -105,7 +104,7 @@ pub(super) fn assign_sticky(
 /// Removes and returns the kept item whose move evens the loads most: it is on one of the fullest
 /// servers, and has the emptiest target.
 fn take_next_move(
-    kept_by_holder: &mut BTreeMap<usize, Vec<StickyItem>>,
+    kept_by_holder: &mut SortedMap<usize, Vec<StickyItem>>,
     members: &[usize],
     load: &[usize],
 ) -> Option<StickyItem> {
@@ -157,7 +156,7 @@ mod tests {
     #[test]
     fn a_change_of_one_item_moves_hardly_any_other() {
         let mut rng = StdRng::seed_from_u64(1);
-        let (mut plain_moves, mut moves) = (0, BTreeMap::new());
+        let (mut plain_moves, mut moves) = (0, SortedMap::new());
         for _ in 0..300 {
             let mut config = testing::config(&SERVERS[..rng.random_range(2..=7)], "a");
             config.systems[0].items = testing::items(rng.random_range(12..40));

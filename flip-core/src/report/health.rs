@@ -8,9 +8,10 @@
 //!   that failed to release it.
 //! - A member's `troubles` are the problems that its daemon has published about its host.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crate::base::event::ItemState;
+use crate::base::sorted_map::SortedMap;
 use crate::report::hint::{join_first_names, join_names, pluralize};
 use crate::report::status::{
     ExposureCause, ItemStatus, MemberState, MemberStatus, PLUGIN_PROBLEM_PREFIX, POOL_PROBLEM_PREFIX, Status,
@@ -296,7 +297,7 @@ fn describe_misplaced_items(items: &[&ItemStatus]) -> Vec<String> {
 fn group_by_cause<'a, C: Ord>(
     items: impl Iterator<Item = (C, &'a ItemStatus)>,
 ) -> Vec<(C, Vec<&'a ItemStatus>)> {
-    let mut groups = BTreeMap::<C, (usize, Vec<_>)>::new();
+    let mut groups = SortedMap::<C, (usize, Vec<_>)>::new();
     for (position, (cause, item)) in items.enumerate() {
         groups.entry(cause).or_insert((position, Vec::new())).1.push(item);
     }

@@ -168,14 +168,14 @@ pub fn outages(records: &[ServerSpans], items: &[(String, bool)], from: u64, to:
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
 
     use super::*;
+    use crate::base::sorted_map::SortedMap;
 
     /// Reads one record per line: `a: watched 0-100, has 0-50, left b 20-30`. Times are in tenths
     /// of a second. `lost` is about a, unless it names a server, and `members ab` about both.
     fn records(text: &str) -> Vec<ServerSpans> {
-        let words: BTreeMap<_, _> = [
+        let words: SortedMap<_, _> = [
             ("watched", SpanKind::Watched),
             ("host", SpanKind::Watched),
             ("blind", SpanKind::Blind),

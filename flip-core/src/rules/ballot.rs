@@ -5,19 +5,19 @@
 //! `node::membership` records the ballots that it casts and receives here, and counts those that
 //! `standing` returns.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::base::coverage::reached;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::config::index_map::{IndexMap, rekey};
+use crate::config::index_map::IndexMap;
 use crate::wire::message::{Ballot, MemberId};
 
 /// The newest ballot of each voter about each server.
 #[derive(Debug, Default, Hash)]
 pub struct BallotBox {
     /// By subject and voter, both as positions in the config.
-    newest: BTreeMap<(usize, usize), BallotEntry>,
+    newest: SortedMap<(usize, usize), BallotEntry>,
 }
 
 #[derive(Debug, Hash)]
@@ -101,7 +101,7 @@ impl BallotBox {
     /// Remaps the indices for a new config. Ballots of or about servers that are gone are dropped.
     pub fn reindex(&mut self, to: &IndexMap) {
         let Self { newest } = self;
-        rekey(newest, |(subject, voter)| Some((to.server(subject)?, to.server(voter)?)));
+        newest.rekey(|(subject, voter)| Some((to.server(subject)?, to.server(voter)?)));
     }
 
     /// Returns the number of ballots.

@@ -186,12 +186,12 @@ impl SiteMembership {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
 
     use rand::rngs::StdRng;
     use rand::{RngExt, SeedableRng};
 
     use super::*;
+    use crate::base::sorted_map::SortedMap;
 
     const NOW: u64 = 1_000;
 
@@ -276,7 +276,7 @@ mod tests {
     struct Federation {
         now: u64,
         config: Vec<String>,
-        sites: BTreeMap<String, SiteMembership>,
+        sites: SortedMap<String, SiteMembership>,
     }
 
     impl Federation {
@@ -323,7 +323,7 @@ mod tests {
         for seed in 0..3_000 {
             let mut rng = StdRng::seed_from_u64(seed);
             let members = ["a", "b", "c"].map(str::to_owned).to_vec();
-            let mut sites: BTreeMap<_, _> =
+            let mut sites: SortedMap<_, _> =
                 members.iter().map(|name| (name.clone(), SiteMembership::Member)).collect();
             sites.insert("d".to_owned(), SiteMembership::Standalone);
             let mut federation = Federation { now: NOW, config: members.clone(), sites };

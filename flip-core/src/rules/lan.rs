@@ -37,11 +37,12 @@
 mod tests;
 mod unanswered_item;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use self::unanswered_item::UnansweredItem;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 
 /// Probe interval while the network is healthy and items are held here.
@@ -101,7 +102,7 @@ pub struct LanWatch {
     probed_items: BTreeSet<IpAddr>,
     /// The items whose probes get no answers, although those from another address of this server
     /// do.
-    unanswered_items: BTreeMap<IpAddr, UnansweredItem>,
+    unanswered_items: SortedMap<IpAddr, UnansweredItem>,
 }
 
 /// The probes that were sent together.

@@ -9,11 +9,12 @@
 //! A ping counts as lost when a later one is answered, as in QUIC (RFC 9002 §6.1), and never by a
 //! timeout. So a slow path does not look like a lossy one.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use crate::base::coverage::reached;
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 
@@ -67,11 +68,11 @@ impl PendingPing {
 #[derive(Debug, Default)]
 pub struct PingTracker {
     /// By nonce, each with its number among the pings to its receiver.
-    in_flight: BTreeMap<u32, (PendingPing, u64)>,
+    in_flight: SortedMap<u32, (PendingPing, u64)>,
     /// Nonces in the order in which they were sent.
     order: VecDeque<(Time, u32)>,
     /// The paths to all servers that were pinged. In a large cluster, those are few.
-    paths: BTreeMap<usize, PeerPingStats>,
+    paths: SortedMap<usize, PeerPingStats>,
     /// Paths whose loss is not negligible. A large cluster has few of them.
     lossy: BTreeSet<usize>,
     /// The answers of all servers together.
@@ -196,7 +197,7 @@ impl PingTracker {
         *in_flight = pings
             .filter_map(|(nonce, (ping, number))| Some((nonce, (ping.reindexed(to)?, number))))
             .collect();
-        to.by_server(paths);
+        to.map_of_servers(paths);
         to.set_of_servers(lossy);
     }
 

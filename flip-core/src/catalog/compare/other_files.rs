@@ -3,10 +3,11 @@
 //! the operator about the conflict. An *entry* is a server, a system, an item or the cluster's
 //! settings.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::{EntryChanges, ValueSource};
 use crate::base::id::ServerHash;
+use crate::base::sorted_map::SortedMap;
 use crate::catalog::entry::CatalogKey;
 use crate::catalog::file::{FileLayer, drop_interface, parse_value};
 use crate::catalog::list::{ConflictingEntry, ListedFileConflict};
@@ -20,7 +21,7 @@ impl Catalog {
         &self,
         name: impl Fn(ServerHash) -> String,
     ) -> Vec<ListedFileConflict> {
-        let mut by_hash: BTreeMap<u64, (Vec<String>, Option<&FileLayer>)> = BTreeMap::new();
+        let mut by_hash: SortedMap<u64, (Vec<String>, Option<&FileLayer>)> = SortedMap::new();
         for (server, other) in self.file_conflicts() {
             let (servers, file) = by_hash.entry(other.hash).or_default();
             servers.push(name(*server));

@@ -12,11 +12,12 @@
 //! The items of a system are ordered: first those of the config file, then the *added items*, which
 //! edits created, sorted by their creation stamps. Only added items can be changed by a patch.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{ChangedKeys, ComposedModel, Patches, StoredHome, SystemPatch, positions_of};
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::catalog::compose::{self, EntryWarning, LoadedEntries};
 use crate::catalog::effective::EffectiveEntries;
 use crate::catalog::entry::{CatalogKey, LamportStamp};
@@ -28,7 +29,7 @@ use crate::config::{ItemList, ItemProperty, ModelItem, bounds};
 #[derive(Default)]
 struct LoadedItems {
     /// By the position of the system: the items with their creation stamps, the oldest first.
-    by_system: BTreeMap<usize, Vec<(LamportStamp, ModelItem)>>,
+    by_system: SortedMap<usize, Vec<(LamportStamp, ModelItem)>>,
     /// The length that they add to the rendered config.
     text_len: usize,
     warnings: Vec<EntryWarning>,
@@ -113,7 +114,7 @@ impl ComposedModel {
     ) -> Option<LoadedItems> {
         let mut loaded = LoadedItems::default();
         // By the position of the system: the creation stamp, name and JSON of each item.
-        let mut changed: BTreeMap<usize, Vec<_>> = BTreeMap::new();
+        let mut changed: SortedMap<usize, Vec<_>> = SortedMap::new();
         for (at, patch) in patches {
             let system = &self.config.systems[*at].name;
             for &name in patch.items.values() {
@@ -130,7 +131,7 @@ impl ComposedModel {
         }
 
         let mut entries = EffectiveEntries::clone(&self.without_items);
-        for (at, items) in &mut changed {
+        for (at, items) in changed.iter_mut() {
             items.sort_unstable();
             let items = items.iter().map(|&(_, name, json)| (name.to_owned(), Arc::clone(json)));
             entries.systems.get_mut(*at)?.items = items.collect();

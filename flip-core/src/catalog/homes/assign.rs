@@ -2,7 +2,9 @@
 //! server's *load* is the number of homes on it. The algorithm works on positions alone, and knows
 //! no config.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+
+use crate::base::sorted_map::SortedMap;
 
 /// One system before and after a change. Servers and items are given by their positions.
 #[derive(Clone, Debug, Default)]
@@ -86,7 +88,7 @@ pub(super) fn rehome_with_other_loads(change: &SystemChange, other_loads: &[usiz
 /// The number of homes on each member. Members are indices into [`SystemChange::members`].
 struct HomeLoads {
     /// The index of each member, by its position in the config.
-    position: BTreeMap<usize, usize>,
+    position: SortedMap<usize, usize>,
     load: Vec<usize>,
     /// The members, ordered by who gets the next item. Each element is `(load, load in other
     /// systems, index)`. The second number counts only while the first is zero.

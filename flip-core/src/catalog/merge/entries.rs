@@ -9,13 +9,14 @@
 //! Neither the layout of a file nor the order of its entries is left, so `Entries::edit_to` finds
 //! only real changes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde_json::{Map, Value, json};
 
 use super::selection::Selection;
 use crate::base::hash::finalize_u64;
+use crate::base::sorted_map::SortedMap;
 use crate::catalog::compare::format_names;
 use crate::catalog::entry::CatalogKey;
 use crate::catalog::file::{FileLayer, parse_value};
@@ -27,10 +28,10 @@ use crate::config::{DEFAULT_PORT, is_ip_in_json};
 pub(super) type KeyPath = Vec<String>;
 
 /// The keys of one entry.
-pub(super) type Settings = BTreeMap<KeyPath, Value>;
+pub(super) type Settings = SortedMap<KeyPath, Value>;
 
 /// The changes between two configs.
-pub(super) type FileEdit = BTreeMap<CatalogKey, EntryChange>;
+pub(super) type FileEdit = SortedMap<CatalogKey, EntryChange>;
 
 /// Stands for the global items of a federation among the cluster's settings. They are part of a
 /// file, but no entries of this catalog.
@@ -63,7 +64,7 @@ impl EntryChange {
 
 /// The selected entries of a config, each with its keys.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Entries(pub(super) BTreeMap<CatalogKey, Settings>);
+pub(super) struct Entries(pub(super) SortedMap<CatalogKey, Settings>);
 
 impl Entries {
     pub(super) fn of_file(file: &FileLayer, selection: &Selection) -> Self {
@@ -91,9 +92,10 @@ impl Entries {
         text_of: impl Fn(&CatalogKey) -> Option<Arc<str>>,
     ) -> Self {
         let cluster = parse_value(&text_of(&CatalogKey::Cluster).unwrap_or_default());
-        let mut entries = BTreeMap::from([(CatalogKey::Cluster, settings_of(&CatalogKey::Cluster, cluster))]);
+        let mut entries =
+            SortedMap::from([(CatalogKey::Cluster, settings_of(&CatalogKey::Cluster, cluster))]);
         // For each system, whether it is one of addresses; none if it was removed.
-        let mut kinds: BTreeMap<&str, Option<bool>> = BTreeMap::new();
+        let mut kinds: SortedMap<&str, Option<bool>> = SortedMap::new();
 
         for key in keys {
             let Some(text) = text_of(key) else { continue };

@@ -46,7 +46,7 @@ mod selection;
 mod tests;
 
 use std::cell::LazyCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 
 pub(super) use self::entries::hash_of_entries;
@@ -61,6 +61,7 @@ use super::compare::{EntryChanges, format_names};
 use super::entry::{CatalogKey, LamportStamp};
 use super::file::FileLayer;
 use super::store::Catalog;
+use crate::base::sorted_map::SortedMap;
 
 /// The reason for a refusal by rule F5.
 pub(crate) const UNKNOWN_ORDER: &str =
@@ -235,7 +236,7 @@ impl<'f> MergePlan<'f> {
     ) -> Result<EntryChanges, FileRefusal> {
         let servers_before = catalog.server_ids();
         let mut stamp = first;
-        let mut made_changes = BTreeMap::new();
+        let mut made_changes = SortedMap::new();
 
         for key in &self.changed_keys() {
             stamp.count += 1;

@@ -30,7 +30,7 @@ fn read(file: &Value, id: &str) -> (FileLayer, LocalSettings) {
 /// Three servers that share one catalog.
 struct Cluster {
     catalog: Catalog,
-    loaded: BTreeMap<&'static str, LoadedFile>,
+    loaded: SortedMap<&'static str, LoadedFile>,
 }
 
 impl Cluster {

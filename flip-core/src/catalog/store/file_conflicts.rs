@@ -6,11 +6,10 @@
 //! 2. This server asks for the file (`should_fetch_file_of`), and keeps it (`record_file_of`).
 //! 3. The conflict ends when either server gets another file.
 
-use std::collections::BTreeMap;
-
 use super::Catalog;
 use crate::base::id::ServerHash;
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::catalog::file::FileLayer;
 
 /// Another server's file of the same version.
@@ -26,7 +25,7 @@ pub(crate) struct ConflictingFile {
 
 impl Catalog {
     /// Returns the servers whose file has the same version and other content.
-    pub(crate) const fn file_conflicts(&self) -> &BTreeMap<ServerHash, ConflictingFile> {
+    pub(crate) const fn file_conflicts(&self) -> &SortedMap<ServerHash, ConflictingFile> {
         &self.file_conflicts
     }
 

@@ -5,9 +5,8 @@
 //! Each server has a list of its own, which no digest covers. It is stored, and sent to joining
 //! servers, as tombstones below the floor. Older releases drop those.
 
-use std::collections::BTreeMap;
-
 use super::Catalog;
+use crate::base::sorted_map::SortedMap;
 use crate::catalog::disk::size_of_entry;
 use crate::catalog::{AUTOMATIC_WRITER, CatalogEntry, CatalogKey, CatalogRecord, LamportStamp};
 
@@ -18,7 +17,7 @@ const MAX_LEN: usize = 256 << 10;
 #[derive(Clone, Debug, Default)]
 pub(super) struct PastRemovals {
     /// By key, the [`CatalogRecord::edit_time`] of its removal.
-    times: BTreeMap<CatalogKey, u64>,
+    times: SortedMap<CatalogKey, u64>,
     len: usize,
 }
 

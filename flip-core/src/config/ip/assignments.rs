@@ -5,7 +5,6 @@
 //! `resolve` passes all items of all `ip` systems through one `AddressAssignments`, so duplicates
 //! are found across systems. The same address may be listed twice if it is on different interfaces.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -13,6 +12,7 @@ use ipnet::IpNet;
 use super::group::{Interface, IpItem, IpItemAddress, Ipv4Scope};
 use super::item::ParsedAddress;
 use super::{parse_scope, takes_part};
+use crate::base::sorted_map::SortedMap;
 use crate::config::parsed::{ParsedConfig, ParsedItem, ParsedSystem};
 use crate::config::problem::Problems;
 use crate::config::source::SourceLocation;
@@ -22,7 +22,7 @@ use crate::config::{SystemKind, bounds};
 #[derive(Default)]
 pub(in crate::config) struct AddressAssignments<'p> {
     /// For each address, the interface and the location in the file of each use.
-    uses: BTreeMap<IpAddr, Vec<(Option<Interface>, &'p SourceLocation)>>,
+    uses: SortedMap<IpAddr, Vec<(Option<Interface>, &'p SourceLocation)>>,
     /// The number of addresses so far, including duplicates.
     count: usize,
 }

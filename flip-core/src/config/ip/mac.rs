@@ -6,10 +6,10 @@
 //! 00:00:5e:00:01:XX, the block of VRRP (RFC 9568 §7.3), with XX derived from the item's id. If two
 //! items get the same number, the later item takes the next free number.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crate::base::id::ItemRef;
+use crate::base::sorted_map::SortedMap;
 use crate::config::Item;
 use crate::config::problem::Problems;
 use crate::config::raw::JsonNode;
@@ -93,7 +93,7 @@ pub(in crate::config) fn assign(
     problems: &mut Problems,
 ) {
     // Explicit addresses come first, so that the automatic ones can avoid them.
-    let mut taken: BTreeMap<[u8; 6], &SourceLocation> = BTreeMap::new();
+    let mut taken: SortedMap<[u8; 6], &SourceLocation> = SortedMap::new();
     let mut automatic = Vec::new();
     for (system, macs) in parsed.iter().enumerate() {
         for (item, mac) in macs.iter().enumerate() {

@@ -3,13 +3,13 @@
 //! This step drops duplicates, replaces the names of servers by their positions, fills in the
 //! settings that an item inherits, and assigns virtual MAC addresses.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::Map;
 
 use crate::base::id::ItemId;
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::config::constraints::{ConstraintResolver, ResolvedConstraints};
 use crate::config::ip::assignments::AddressAssignments;
 use crate::config::parsed::{ParsedConfig, ParsedItem, ParsedSystem};
@@ -59,7 +59,7 @@ fn resolve_system_items<'p>(
     assignments: &mut AddressAssignments<'p>,
     problems: &mut Problems,
 ) -> Vec<(Item, Option<LocatedValue<ip::mac::ParsedMac>>)> {
-    let mut names: BTreeMap<&str, &SourceLocation> = BTreeMap::new();
+    let mut names: SortedMap<&str, &SourceLocation> = SortedMap::new();
     let mut items = Vec::new();
     let resolver = ConstraintResolver::new(parsed, system, members, problems);
 

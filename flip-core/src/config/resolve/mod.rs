@@ -13,7 +13,6 @@ mod items;
 mod own_server;
 mod voters;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,6 +37,7 @@ use super::{
     warnings,
 };
 use crate::base::id::ShortId;
+use crate::base::sorted_map::SortedMap;
 
 /// Turns a secret and the cluster id into a key. It is a parameter because the real function
 /// (Argon2) is slow on purpose.
@@ -149,7 +149,7 @@ pub(super) fn resolve(
 /// Returns for each server the positions of the systems in which it takes part, ascending.
 fn find_memberships(parsed: &ParsedConfig, problems: &mut Problems) -> Vec<Vec<usize>> {
     let names = parsed.cluster.systems.iter().map(|system| system.name.value.as_str());
-    let positions: BTreeMap<&str, usize> = names.zip(0..).collect();
+    let positions: SortedMap<&str, usize> = names.zip(0..).collect();
 
     let mut memberships = Vec::with_capacity(parsed.servers.len());
     for server in &parsed.servers {

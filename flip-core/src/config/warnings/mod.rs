@@ -4,7 +4,6 @@
 
 mod quorum;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use super::ip::takes_part;
@@ -12,6 +11,7 @@ use super::parsed::{ParsedConfig, ParsedServer, ParsedSystem};
 use super::problem::Problems;
 use super::raw::abbreviate;
 use super::{EMBEDDED, NamedScript, Profile, federation, handlers, reference};
+use crate::base::sorted_map::SortedMap;
 
 /// Largest number of servers for `turbo`: up to it, all servers ping each other.
 pub(super) const MAX_TURBO_SERVERS: usize = 9;
@@ -63,7 +63,7 @@ pub(super) fn warn_job_settings(system: &ParsedSystem, scripts: &[NamedScript], 
 }
 
 fn warn_duplicate_addresses(parsed: &ParsedConfig, problems: &mut Problems) {
-    let mut seen: BTreeMap<SocketAddr, &str> = BTreeMap::new();
+    let mut seen: SortedMap<SocketAddr, &str> = SortedMap::new();
     for server in &parsed.servers {
         for ip in server.address.ips() {
             let address = SocketAddr::new(ip.value.to_canonical(), server.member.port);

@@ -13,9 +13,9 @@
 //! address is then unspecified (`0.0.0.0`) until `record_source` takes it from the first accepted
 //! datagram.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use crate::base::sorted_map::SortedMap;
 use crate::catalog::Edit;
 use crate::config::index_map::IndexMap;
 use crate::config::{Model, Server};
@@ -28,7 +28,7 @@ use crate::wire::seal::WIRE_VERSION;
 /// The servers that are not at their configured address.
 #[derive(Debug, Default)]
 pub(crate) struct PeerAddresses {
-    observed: BTreeMap<usize, ObservedAddress>,
+    observed: SortedMap<usize, ObservedAddress>,
     /// Addresses from the start of this node at which any member may be, such as those of the
     /// seeds.
     pub(crate) seed_addresses: Vec<SocketAddr>,

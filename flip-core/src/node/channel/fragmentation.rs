@@ -18,13 +18,14 @@ mod sending;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 pub(crate) use self::reassembly::ReassembledMessage;
 use self::reassembly::ReassemblyBuffer;
 use self::sending::OutgoingFragments;
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::interface::NodeOutput;
 use crate::io::StreamFault;
@@ -42,7 +43,7 @@ const LONG_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(crate) struct LongMessages {
     /// The newest request of each kind to each server, by server and `LongMessage::kind`.
-    pub(crate) requests: BTreeMap<(usize, u8), LongRequest>,
+    pub(crate) requests: SortedMap<(usize, u8), LongRequest>,
     pub(crate) outgoing: Vec<OutgoingFragments>,
     pub(crate) incoming: Vec<ReassemblyBuffer>,
     /// The sender and the id of the messages that were delivered last.

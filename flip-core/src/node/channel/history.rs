@@ -2,12 +2,13 @@
 //! refused, and servers whose digest of the view differs from this node's. No decision depends on
 //! them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::base::event::Reason;
 use crate::base::id::{ItemId, ServerHash};
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::report::why::MoveKind;
 
@@ -24,10 +25,10 @@ pub(crate) const MAX_SEARCHED_MOVES: usize = 32;
 pub(crate) struct OperatorHistory {
     pub(crate) moves: VecDeque<PastMove>,
     /// Refused leases by item and voter, and until when another claim would be refused.
-    pub(crate) refused_leases: BTreeMap<(ItemId, ServerHash), Time>,
+    pub(crate) refused_leases: SortedMap<(ItemId, ServerHash), Time>,
     next_pruning: Time,
     /// Servers whose digest differs from this node's, and since when.
-    pub(crate) diverged: BTreeMap<ServerHash, Time>,
+    pub(crate) diverged: SortedMap<ServerHash, Time>,
 }
 
 /// A move of an item, or another change of it on one server.

@@ -18,10 +18,9 @@
 //! that it used last. For a server that never sent anything, the key varies: if each side of a
 //! split cluster has changed to a new key, only an older key is known to both.
 
-use std::collections::BTreeMap;
-
 use crate::base::event::Event;
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 use crate::interface::StateWrite;
@@ -36,14 +35,14 @@ use crate::wire::stored::StoredKeys;
 #[derive(Debug, Default)]
 pub(crate) struct KeyDistribution {
     /// The keys that each server announced.
-    pub(crate) peer_keys: BTreeMap<usize, KeyIds>,
+    pub(crate) peer_keys: SortedMap<usize, KeyIds>,
     pub(crate) change: Option<RingChange>,
 }
 
 impl KeyDistribution {
     pub(crate) fn reindex(&mut self, to: &IndexMap) {
         let Self { peer_keys, change: _ } = self;
-        to.by_server(peer_keys);
+        to.map_of_servers(peer_keys);
     }
 }
 

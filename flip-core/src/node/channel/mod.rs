@@ -31,9 +31,9 @@ mod timer;
 pub(crate) mod transports;
 pub(crate) mod voting;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::base::sorted_map::SortedMap;
 use crate::config::Model;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::addresses::PeerAddresses;
@@ -57,7 +57,7 @@ pub(crate) struct Channel {
     pub(crate) nat: NatDetector,
     pub(crate) long_messages: LongMessages,
     /// Only for the servers to which a transport may be blocked.
-    pub(crate) transports: BTreeMap<usize, TransportState>,
+    pub(crate) transports: SortedMap<usize, TransportState>,
     pub(crate) addresses: PeerAddresses,
     pub(crate) paths: PathTable,
     /// Number of datagrams sent, and their total length in bytes.
@@ -74,7 +74,7 @@ impl Channel {
             refused: RefusedDatagrams::default(),
             nat: NatDetector::default(),
             long_messages: LongMessages::default(),
-            transports: BTreeMap::new(),
+            transports: SortedMap::new(),
             addresses: PeerAddresses::default(),
             paths: PathTable::new(config, PathTable::default()),
             sent: (0, 0),
@@ -114,6 +114,6 @@ impl Channel {
         nat.reindex(to);
         // Open requests are made again.
         *long_messages = LongMessages::default();
-        to.by_server(transports);
+        to.map_of_servers(transports);
     }
 }

@@ -8,10 +8,10 @@
 //!   `diagnose_seal_mismatch` guesses it: first the addresses of all servers, then every port of
 //!   this server's IP address.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::Ctx;
@@ -27,10 +27,10 @@ const PORTS_PER_DATAGRAM: u16 = 1024;
 pub(crate) struct NatDetector {
     /// For each server whose accepted datagrams come from an unexpected address: that address, and
     /// when it was last seen.
-    rewritten_sources: BTreeMap<usize, (SocketAddr, Time)>,
+    rewritten_sources: SortedMap<usize, (SocketAddr, Time)>,
     /// For each server whose datagrams fail authentication (do not *open*): the search for the
     /// address that they were sealed for.
-    searches: BTreeMap<usize, SealSearch>,
+    searches: SortedMap<usize, SealSearch>,
 }
 
 /// The search for the address that a server's datagrams are sealed for. Its cost is bounded: every
@@ -72,8 +72,8 @@ pub(crate) enum SealMismatch {
 impl NatDetector {
     pub(crate) fn reindex(&mut self, to: &IndexMap) {
         let Self { rewritten_sources, searches } = self;
-        to.by_server(rewritten_sources);
-        to.by_server(searches);
+        to.map_of_servers(rewritten_sources);
+        to.map_of_servers(searches);
     }
 
     /// Returns why datagrams of a server do not open, if that was examined.

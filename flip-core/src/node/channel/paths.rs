@@ -23,11 +23,11 @@
 mod reports;
 mod tcp;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
 
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::Model;
 
@@ -41,9 +41,9 @@ const PATH_FAILBACK_DELAY: Duration = Duration::from_secs(15);
 /// The paths to the servers that have several, by primary address.
 #[derive(Debug, Default)]
 pub(crate) struct PathTable {
-    servers: BTreeMap<SocketAddr, PeerPaths>,
+    servers: SortedMap<SocketAddr, PeerPaths>,
     /// The server's primary address and the index of the path, by secondary address.
-    by_secondary_address: BTreeMap<SocketAddr, (SocketAddr, usize)>,
+    by_secondary_address: SortedMap<SocketAddr, (SocketAddr, usize)>,
 }
 
 /// The paths to one server.

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 
 use crate::base::event::{Event, Refusal};
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::Model;
 use crate::config::index_map::IndexMap;
@@ -22,11 +23,11 @@ pub(crate) struct RefusedDatagrams {
     /// By position in `Refusal::ALL`.
     counts: [RefusalCount; Refusal::ALL.len()],
     /// By server, the datagrams from its address that could not be decrypted.
-    pub(crate) undecryptable: BTreeMap<usize, UndecryptableDatagrams>,
+    pub(crate) undecryptable: SortedMap<usize, UndecryptableDatagrams>,
     /// Servers that sent from another address than the known one: the address, when, and whether
     /// another daemon runs under the same id. `handshake` and `membership::duplicate` add the
     /// entries.
-    pub(crate) seen_at_other_address: BTreeMap<usize, (SocketAddr, Time, bool)>,
+    pub(crate) seen_at_other_address: SortedMap<usize, (SocketAddr, Time, bool)>,
     /// When a second daemon was last reported.
     duplicate_reported_at: Option<Time>,
 }
@@ -89,8 +90,8 @@ impl RefusedDatagrams {
 
     pub(crate) fn reindex(&mut self, to: &IndexMap) {
         let Self { counts: _, undecryptable, seen_at_other_address, duplicate_reported_at: _ } = self;
-        to.by_server(undecryptable);
-        to.by_server(seen_at_other_address);
+        to.map_of_servers(undecryptable);
+        to.map_of_servers(seen_at_other_address);
     }
 
     /// Returns whether refused datagrams came from a server or in its name.

@@ -15,10 +15,9 @@
 
 mod rule;
 
-use std::collections::BTreeMap;
-
 use self::rule::LegacyVoters;
 use crate::base::quorum::majority;
+use crate::base::sorted_map::SortedMap;
 use crate::base::voter_set::{DiskId, SetId, Voter, VoterSet, names};
 use crate::catalog::FEATURE_VERSION;
 use crate::config::{Model, Server};
@@ -34,7 +33,7 @@ pub(crate) struct ActiveVoters {
     /// The agreed set, or whether this node is unfounded or legacy.
     pub(crate) source: VoterSource<VoterSet>,
     /// The servers that are asked for leases, each with the disk that has to answer.
-    pub(crate) granters: BTreeMap<usize, DiskId>,
+    pub(crate) granters: SortedMap<usize, DiskId>,
     pub(crate) current: VoterPositions,
     /// The voters of the former set, until the current one is settled.
     pub(crate) former: Option<VoterPositions>,
@@ -71,7 +70,7 @@ impl ActiveVoters {
             disk,
             source,
             legacy,
-            granters: BTreeMap::new(),
+            granters: SortedMap::new(),
             current,
             former: None,
             has_accepted_proposal: false,
@@ -164,7 +163,7 @@ impl ActiveVoters {
 }
 
 impl VoterPositions {
-    fn new(voters: &[Voter], config: &Model, disks: &BTreeMap<usize, DiskId>) -> Self {
+    fn new(voters: &[Voter], config: &Model, disks: &SortedMap<usize, DiskId>) -> Self {
         let mut positions = Vec::new();
         for voter in voters {
             if let Some(server) = config.servers.with_id(&voter.name) {

@@ -24,7 +24,6 @@ mod outage;
 mod tests;
 mod vote;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -35,6 +34,7 @@ use rand::{RngExt, SeedableRng};
 use self::gate::Gate;
 use self::outage::Reply;
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
 use crate::interface::ChangeOptions;
@@ -75,12 +75,12 @@ pub(crate) struct Discovery {
     rng: StdRng,
     next_round: Time,
     /// The greetings without a reply, by nonce.
-    pending: BTreeMap<u64, PendingGreeting>,
+    pending: SortedMap<u64, PendingGreeting>,
     /// Addresses at which another cluster may be, and until when each is greeted.
-    suspected_clusters: BTreeMap<SocketAddr, Time>,
+    suspected_clusters: SortedMap<SocketAddr, Time>,
     /// The comparisons with other clusters that wait for their confirmation (see `merge`), by the
     /// other cluster's id and the outcome.
-    encounters: BTreeMap<(u64, Encounter), Period>,
+    encounters: SortedMap<(u64, Encounter), Period>,
     /// The bytes that unknown senders have sent since one of them was last greeted. They pay for
     /// the next greeting (see `on_unknown_sender`).
     unknown_sender_credit: usize,
@@ -109,9 +109,9 @@ impl Discovery {
         Self {
             rng: StdRng::from_seed(blake3::derive_key("flip greetings v1", seed)),
             next_round: now + FIRST_ROUND_DELAY,
-            pending: BTreeMap::new(),
-            suspected_clusters: BTreeMap::new(),
-            encounters: BTreeMap::new(),
+            pending: SortedMap::new(),
+            suspected_clusters: SortedMap::new(),
+            encounters: SortedMap::new(),
             unknown_sender_credit: 0,
             unknown_sender_greeted_at: None,
             majority_heard_at: now,

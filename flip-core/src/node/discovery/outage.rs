@@ -2,11 +2,12 @@
 //! the seeds reply. A member of the library may conclude from it that the missing voters are gone
 //! for good (rule V19 in `rules::voters`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::{ClusterParts, Period};
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::base::voter_set::{DiskId, Voter};
 use crate::interface::{Alert, RecoveryCause};
@@ -40,11 +41,11 @@ pub(super) struct Outage {
     /// None until the first lookup if this node has missed the beginning of the outage.
     heirs: Option<BTreeSet<SocketAddr>>,
     /// The last reply from each address, and for how long it has replied like that.
-    replies: BTreeMap<SocketAddr, (Reply, Period)>,
+    replies: SortedMap<SocketAddr, (Reply, Period)>,
     /// The addresses that have been asked without a reply, and since when.
-    silent_since: BTreeMap<SocketAddr, Time>,
+    silent_since: SortedMap<SocketAddr, Time>,
     /// When ICMP last reported a closed UDP port at an address.
-    unreachable_at: BTreeMap<SocketAddr, Time>,
+    unreachable_at: SortedMap<SocketAddr, Time>,
     cause: Option<RecoveryCause>,
 }
 
@@ -96,9 +97,9 @@ impl Outage {
             reported: None,
             unlisted_since: None,
             heirs: members.ever_had_quorum.then(BTreeSet::new),
-            replies: BTreeMap::new(),
-            silent_since: BTreeMap::new(),
-            unreachable_at: BTreeMap::new(),
+            replies: SortedMap::new(),
+            silent_since: SortedMap::new(),
+            unreachable_at: SortedMap::new(),
             cause: None,
         }
     }

@@ -6,10 +6,9 @@
 //! true of the others, except for names and times. So only the first of each class is *examined*,
 //! with all irregular items.
 
-use std::collections::BTreeMap;
-
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef};
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::{IsolationPolicy, ItemProperty};
 use crate::node::explain::Observer;
@@ -92,7 +91,7 @@ impl Observer<'_> {
 
         let (mut classes, mut examined) = (Vec::<Class>::new(), Vec::new());
         for (system, (spec, rows)) in config.systems.iter().zip(&mut rows).enumerate() {
-            let mut numbers: BTreeMap<ClassKey, usize> = BTreeMap::new();
+            let mut numbers: SortedMap<ClassKey, usize> = SortedMap::new();
             for (item, (definition, row)) in spec.items.iter().zip(rows).enumerate() {
                 let at = ItemRef { system, item };
                 let assigned = self.items.assignment.assigned_holders(self.base, at);

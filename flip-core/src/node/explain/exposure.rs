@@ -15,12 +15,13 @@
 //!
 //! An item of the first group is not repeated in the next four.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crate::base::event::ItemState;
 use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::ItemRef;
 use crate::base::limits::AUTO_VOTER_TARGET;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::ItemMode;
 use crate::node::explain::Observer;
@@ -78,7 +79,7 @@ impl Observer<'_> {
         &self,
         state: &ClusterState,
         census: &Census,
-    ) -> BTreeMap<ExposureReasons, Vec<UnprotectedItem>> {
+    ) -> SortedMap<ExposureReasons, Vec<UnprotectedItem>> {
         let pending_voters = self.pending_voters();
         let config = &self.base.cx.config;
         let faults = KnownFaults {
@@ -92,13 +93,13 @@ impl Observer<'_> {
                 && self.items.external_owner(self.base, *item).is_none()
         });
         if unprotected.is_empty() {
-            return BTreeMap::new();
+            return SortedMap::new();
         }
 
         // All items of a class have the reasons of the examined one.
         let reasons: Vec<_> =
             unprotected.iter().map(|it| self.exposure_reasons(*it, &pending_voters)).collect();
-        let mut groups: BTreeMap<&ExposureReasons, Vec<_>> = BTreeMap::new();
+        let mut groups: SortedMap<&ExposureReasons, Vec<_>> = SortedMap::new();
         for item in config.item_refs() {
             if let Ok(found) = unprotected.binary_search_by_key(&census.representative(item), |it| it.item) {
                 groups
@@ -335,7 +336,7 @@ impl Observer<'_> {
     /// Returns the items of which `observe` cannot confirm that they work, by holder.
     fn exposure_by_observe(&self, census: &Census) -> Vec<ExposureStatus> {
         let LowerLayers { cx, members, .. } = self.base;
-        let mut groups: BTreeMap<(FaultKind, usize), Vec<&str>> = BTreeMap::new();
+        let mut groups: SortedMap<(FaultKind, usize), Vec<&str>> = SortedMap::new();
         for &at in census.examined().iter().filter(|at| cx.config.systems[at.system].has_script()) {
             let others = self.base.other_reporters(at).filter(|server| members.view.is_up(*server));
             for server in others.chain([cx.config.me]) {

@@ -1,10 +1,11 @@
 //! Faults that cost no item its last standby, such as a dead service on one of three servers.
 //! Nobody would repair them before the next one, unless the cluster counts as degraded.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crate::base::fitness::FaultKind;
 use crate::base::id::ItemRef;
+use crate::base::sorted_map::SortedMap;
 use crate::node::explain::Observer;
 use crate::node::explain::census::Census;
 use crate::node::items::base::LowerLayers;
@@ -22,7 +23,7 @@ impl Observer<'_> {
             texts.extend(obstacle.map(|why| format!("{} cannot vote ({why})", cx.server_name(voter))));
         }
 
-        let mut groups: BTreeMap<(usize, FaultKind), Vec<ItemRef>> = BTreeMap::new();
+        let mut groups: SortedMap<(usize, FaultKind), Vec<ItemRef>> = SortedMap::new();
         for (server, at) in self.possible_faults(census).filter(|(server, _)| !named.contains(server)) {
             if let Some(kind) = self.unexpected_fault(server, at) {
                 groups.entry((server, kind)).or_default().push(at);

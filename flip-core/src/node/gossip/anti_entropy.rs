@@ -13,7 +13,6 @@
 //! In a small cluster all servers probe each other (a *full mesh*), and in a larger one the SWIM
 //! protocol probes them.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rand::RngExt;
@@ -21,6 +20,7 @@ use rand::seq::IndexedRandom;
 
 use crate::base::coverage::reached;
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
@@ -49,7 +49,7 @@ pub(crate) struct SyncState {
     /// True if a digest waits to be piggybacked on a datagram.
     digest_due: bool,
     /// When lost facts were last requested, by server.
-    pub(super) facts_requested_at: BTreeMap<usize, Time>,
+    pub(super) facts_requested_at: SortedMap<usize, Time>,
     /// When the facts of any server last changed.
     pub(super) facts_changed_at: Time,
     /// Since when all digests of other servers have differed from this node's.
@@ -287,7 +287,7 @@ impl SyncState {
             knows_flags: _,
         } = self;
         *state_requested_from = state_requested_from.and_then(|server| to.server(server));
-        to.by_server(facts_requested_at);
+        to.map_of_servers(facts_requested_at);
     }
 
     /// Returns true on the first call in each generation.

@@ -15,12 +15,13 @@
 //!
 //! A flag names its server by its short id, which may change with the config.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crate::base::event::{Event, ItemState};
 use crate::base::hash::finalize_u64;
 use crate::base::id::{ItemId, ShortId};
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::config::index_map::IndexMap;
 use crate::interface::StateWrite;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
@@ -32,7 +33,7 @@ use crate::wire::stored::StoredFlags;
 /// All flags.
 #[derive(Debug, Default)]
 pub(crate) struct FlagStore {
-    by_subject: BTreeMap<FlagSubject, FlagValue>,
+    by_subject: SortedMap<FlagSubject, FlagValue>,
     /// The items that are unclean on any server. This is an index of `by_subject`, because the
     /// placement looks up every item.
     unclean: BTreeSet<u64>,
@@ -363,7 +364,7 @@ impl FlagStore {
 }
 
 /// Returns whether the unclean flag of an item is set for any server.
-fn is_unclean_anywhere(flags: &BTreeMap<FlagSubject, FlagValue>, item: u64) -> bool {
+fn is_unclean_anywhere(flags: &SortedMap<FlagSubject, FlagValue>, item: u64) -> bool {
     flags.iter().any(|(subject, value)| subject.item == Some(item) && value.set)
 }
 

@@ -6,9 +6,8 @@
 //! *stale* if they stay missing, or if this node has none from the server's present generation.
 //! This node then takes no item that the server may hold. `fetching` requests the missing facts.
 
-use std::collections::BTreeMap;
-
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::Ctx;
@@ -17,7 +16,7 @@ use crate::node::membership::Membership;
 
 /// By server, the newest facts that it advertised and that this node does not have.
 #[derive(Debug, Default)]
-pub(crate) struct MissingFacts(pub(crate) BTreeMap<usize, MissingFactsVersion>);
+pub(crate) struct MissingFacts(pub(crate) SortedMap<usize, MissingFactsVersion>);
 
 /// Facts that a server has advertised and that are missing here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +29,7 @@ pub(crate) struct MissingFactsVersion {
 
 impl MissingFacts {
     pub(crate) fn reindex(&mut self, to: &IndexMap) {
-        to.by_server(&mut self.0);
+        to.map_of_servers(&mut self.0);
     }
 
     /// Records that a server has advertised its newest facts, and that they are missing here.

@@ -18,9 +18,8 @@ pub(crate) mod missing;
 mod publication;
 pub(crate) mod script_facts;
 
-use std::collections::BTreeMap;
-
 use crate::base::id::{ItemId, ServerHash};
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::Model;
 use crate::config::index_map::IndexMap;
@@ -38,7 +37,7 @@ use crate::rules::lease::ItemIndex;
 pub(crate) struct Gossip {
     pub(crate) facts: FactStore,
     /// What those facts say of fitness, by server. A server that is fit for everything has none.
-    fitness_reports: BTreeMap<usize, FitnessReport>,
+    fitness_reports: SortedMap<usize, FitnessReport>,
     pub(crate) flags: FlagStore,
     pub(crate) scripts: ScriptFactStore,
     pub(crate) sync: SyncState,
@@ -50,7 +49,7 @@ pub(crate) struct Gossip {
     pub(crate) script_revision: u64,
     /// Connection draining for items that have moved: the server that still serves old connections,
     /// their number, and the deadline at which the rest are closed.
-    pub(crate) draining_connections: BTreeMap<ItemId, Vec<(ServerHash, u32, Time)>>,
+    pub(crate) draining_connections: SortedMap<ItemId, Vec<(ServerHash, u32, Time)>>,
 }
 
 impl Gossip {
@@ -58,14 +57,14 @@ impl Gossip {
     pub(crate) fn new(servers: usize) -> Self {
         Self {
             facts: FactStore::new(servers),
-            fitness_reports: BTreeMap::new(),
+            fitness_reports: SortedMap::new(),
             flags: FlagStore::default(),
             scripts: ScriptFactStore::default(),
             sync: SyncState::default(),
             missing: MissingFacts::default(),
             revision: 0,
             script_revision: 0,
-            draining_connections: BTreeMap::new(),
+            draining_connections: SortedMap::new(),
         }
     }
 

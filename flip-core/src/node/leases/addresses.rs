@@ -20,13 +20,14 @@
 
 mod former_leases;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::base::hash::finalize_u64;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::ItemProperty;
 use crate::config::{Model, ModelItem};
@@ -52,16 +53,16 @@ pub(super) struct ClaimDatagram {
 #[derive(Default)]
 pub(super) struct LeasedAddresses {
     /// The item under which this voter last promised each address, by [`address_id`].
-    items: BTreeMap<u64, ItemId>,
+    items: SortedMap<u64, ItemId>,
     /// The addresses of the last promise of each item.
-    promised: BTreeMap<ItemId, PromisedAddresses>,
+    promised: SortedMap<ItemId, PromisedAddresses>,
     /// Addresses that the config has on several interfaces. Servers may call an interface
     /// differently, so only the names of the items tell such addresses apart. Claims leave them
     /// out.
     ambiguous: BTreeSet<IpAddr>,
     /// Addresses that have left the items that need a lease (`"isolated": "drop"`), each with the
     /// time at which its last lease is over. Only `former_leases` reads this.
-    vacated: BTreeMap<IpAddr, Time>,
+    vacated: SortedMap<IpAddr, Time>,
 }
 
 struct PromisedAddresses {

@@ -38,6 +38,7 @@ use std::time::Duration;
 
 use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::quorum;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::{Model, ReleaseMechanism};
 use crate::node::leases::addresses::LeasedAddresses;
@@ -82,35 +83,35 @@ pub(crate) struct NodeLeases {
     /// renewal need not touch each of them.
     pub(crate) shared: SharedDeadline,
     /// Claims that lack the grant of a voter that is up, or have no lease yet.
-    pub(crate) pending_claims: BTreeMap<usize, PendingClaim>,
+    pub(crate) pending_claims: SortedMap<usize, PendingClaim>,
     /// Limits how many of them are sent at once.
     claim_window: ClaimWindow,
     /// The position at which the next batch of claims begins, so that each claim gets its turn.
     next_claim: usize,
     /// The renewals that this node has sent as a holder, by voter.
-    renewals: BTreeMap<usize, RenewalState>,
+    renewals: SortedMap<usize, RenewalState>,
     /// When it has sent its last round of renewals.
     last_round: Time,
     /// The voters whose promises differ from this node's claims. They get all claims again.
     voters_to_resync: BTreeSet<usize>,
     /// By server, when its next renewal or its answer to one is overdue; see [`heartbeat`].
-    heartbeats_expected: BTreeMap<usize, Time>,
+    heartbeats_expected: SortedMap<usize, Time>,
     /// The releases that are still to be sent, or to be sent again.
     pub(crate) pending_releases: Vec<PendingRelease>,
     /// How long the kernel keeps each address that is here. An address with a lifetime expires even
     /// if the daemon dies. A *refresh* gives it a new lifetime.
-    pub(crate) kernel_lifetimes: BTreeMap<usize, KernelLifetime>,
+    pub(crate) kernel_lifetimes: SortedMap<usize, KernelLifetime>,
     /// The items whose last `Event::Lease` said that this node has their lease.
     reported_as_held: BTreeSet<usize>,
     /// Items that were here when the config changed them to `"isolated": "drop"`, and until when
     /// they may wait for their first lease.
-    pub(crate) first_lease_deadlines: BTreeMap<usize, Time>,
+    pub(crate) first_lease_deadlines: SortedMap<usize, Time>,
     /// The time at which the first item must be given up, as of the last check of all leases.
     pub(crate) next_expiry: Option<Time>,
     /// The refresh calls that the driver has not answered, by id. Each pair is one item: its
     /// position in its system at the time of the call, which the answer uses, and its place in the
     /// present config, which may have changed since.
-    pub(crate) refreshes: BTreeMap<u64, Vec<(usize, ItemRef)>>,
+    pub(crate) refreshes: SortedMap<u64, Vec<(usize, ItemRef)>>,
     next_refresh_id: u64,
     /// None after anything that may make a refresh due.
     last_refresh_round: Option<lifetimes::FinishedRound>,
@@ -157,20 +158,20 @@ impl NodeLeases {
             clock_drift: ClockDriftMonitor::default(),
             holder: LeaseHolder::new(items, &config.voters, lease_quorum(config), lease, session),
             shared: SharedDeadline::default(),
-            pending_claims: BTreeMap::new(),
+            pending_claims: SortedMap::new(),
             claim_window: ClaimWindow::default(),
             next_claim: 0,
-            renewals: BTreeMap::new(),
+            renewals: SortedMap::new(),
             last_round: Time::ZERO,
             voters_to_resync: BTreeSet::new(),
-            heartbeats_expected: BTreeMap::new(),
+            heartbeats_expected: SortedMap::new(),
             pending_releases: Vec::new(),
-            kernel_lifetimes: BTreeMap::new(),
+            kernel_lifetimes: SortedMap::new(),
             last_refresh_round: None,
             reported_as_held: BTreeSet::new(),
-            first_lease_deadlines: BTreeMap::new(),
+            first_lease_deadlines: SortedMap::new(),
             next_expiry: None,
-            refreshes: BTreeMap::new(),
+            refreshes: SortedMap::new(),
             next_refresh_id: 1,
             lease,
             commands: BTreeMap::new(),

@@ -96,7 +96,7 @@ impl NodeLeases {
             // Each claim has a fencing token, with the votes for that token by the voter's
             // position.
             for token in tokens.0.values_mut().filter(|token| !token.votes.is_empty()) {
-                to.by_server(&mut token.votes);
+                to.map_of_servers(&mut token.votes);
             }
             voter.reindex_servers(to, |slot| cx.item_index.id(slot));
         }
@@ -106,9 +106,9 @@ impl NodeLeases {
         holder.reindex_servers(to, voters, lease, cx.now);
         shared.map_granters(|voter| to.server(voter).filter(|voter| granters.contains(voter)));
 
-        to.by_server(renewals);
+        to.map_of_servers(renewals);
         to.set_of_servers(voters_to_resync);
-        to.by_server(heartbeats_expected);
+        to.map_of_servers(heartbeats_expected);
         // A call that refreshes address lifetimes may be running. Each `item` is a place in that
         // call, and stays. Only `at`, which refers to the config, is translated.
         for call in refreshes.values_mut() {

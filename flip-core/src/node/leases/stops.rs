@@ -11,10 +11,11 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::base::id::{ItemId, ItemRef};
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::{Time, millis};
 use crate::config::{ItemProperty, Model};
 use crate::interface::StateWrite;
@@ -30,7 +31,7 @@ const WITHHELD_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 pub(super) struct StopTimes {
     /// By position, the times of this node's claims. A claim that has never had one has no entry.
-    claimed: BTreeMap<usize, ClaimedStop>,
+    claimed: SortedMap<usize, ClaimedStop>,
     /// The longest lease with its time to stop that this voter may have promised.
     longest_promise: LongestPromise,
     /// When the promises with such a time end that this voter has forgotten.
@@ -54,7 +55,7 @@ struct ClaimedStop {
 impl StopTimes {
     pub(super) fn new(config: &Model, now: Time) -> Self {
         Self {
-            claimed: BTreeMap::new(),
+            claimed: SortedMap::new(),
             longest_promise: LongestPromise::new(Duration::ZERO, now),
             forgotten_until: Time::ZERO,
             longest_in_config: config.longest_stop_period(),

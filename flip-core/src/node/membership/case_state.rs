@@ -9,11 +9,11 @@
 //! pings get lost, the window is extended by more rounds, so that loss is not taken for a death
 //! (`contact_loss`).
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::base::event::CaseCause;
 use crate::base::quorum;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 use crate::rules::loss::MAX_CONSECUTIVE_LOSSES;
@@ -49,7 +49,7 @@ pub(super) struct CaseWindow {
     pub(super) contact_answers: u32,
     /// Other servers that answered in this window, and when the newest ping that they answered was
     /// sent.
-    pub(super) contacts: BTreeMap<usize, Time>,
+    pub(super) contacts: SortedMap<usize, Time>,
 }
 
 impl Case {
@@ -81,7 +81,7 @@ impl Case {
             ballot_generation: _,
             abstained: _,
         } = self;
-        to.by_server(contacts);
+        to.map_of_servers(contacts);
     }
 
     /// Returns true if the subject did not answer for a whole window.

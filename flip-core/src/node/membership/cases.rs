@@ -151,7 +151,7 @@ impl Membership {
 
         // The silence so far may have been this server's own, so a pair begins its windows anew.
         if cx.config.quorum == 1 {
-            for (server, case) in &mut self.cases {
+            for (server, case) in self.cases.iter_mut() {
                 case.window = CaseWindow { start: cx.now, ..CaseWindow::default() };
                 case.silent_windows = case.silent_windows.min(1);
                 cx.timers.set(NodeTimer::Case(*server), cx.now);

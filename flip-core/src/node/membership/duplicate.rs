@@ -12,11 +12,11 @@
 //! ids. So a report begins a contest only if it can be from a member of this cluster.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::base::limits::DUPLICATE_ID_WINDOW;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::Ctx;
@@ -31,7 +31,7 @@ const CONTEST_PERIOD: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct Duplicates {
     /// By the member that has sent it.
-    reports: BTreeMap<usize, DuplicateReport>,
+    reports: SortedMap<usize, DuplicateReport>,
     contest: Option<Contest>,
 }
 
@@ -60,7 +60,7 @@ pub(crate) enum WinnerStep {
 
 impl Duplicates {
     pub(super) fn reindex(&mut self, to: &IndexMap) {
-        to.by_server(&mut self.reports);
+        to.map_of_servers(&mut self.reports);
     }
 }
 

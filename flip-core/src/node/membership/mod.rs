@@ -53,7 +53,7 @@ pub(crate) mod verdict_quorums;
 pub(crate) mod verdicts;
 pub(crate) mod witness;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -62,6 +62,7 @@ use rand::{RngExt, SeedableRng};
 pub(crate) use self::relocation::AddressState;
 use crate::base::coverage::reached;
 use crate::base::id::{Peer, ServerHash};
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::Model;
 use crate::config::index_map::IndexMap;
@@ -91,7 +92,7 @@ pub(crate) struct Membership {
     pub(crate) view: MembershipView,
     ballots: BallotBox,
     pub(crate) pings: PingTracker,
-    pub(crate) cases: BTreeMap<usize, Case>,
+    pub(crate) cases: SortedMap<usize, Case>,
     /// The sequence number of this node's newest ballot, about any server.
     ballot_seq: u32,
     /// The details that are remembered about single servers, such as their feature versions.
@@ -141,7 +142,7 @@ impl Membership {
             view: MembershipView::new(config.servers.len(), now),
             ballots: BallotBox::default(),
             pings: PingTracker::default(),
-            cases: BTreeMap::new(),
+            cases: SortedMap::new(),
             ballot_seq: 0,
             records: ServerRecords::default(),
             skewed_servers: BTreeSet::new(),
@@ -214,7 +215,7 @@ impl Membership {
         view.reindex(to, cx.now);
         ballots.reindex(to);
         pings.reindex(to);
-        to.by_server(cases);
+        to.map_of_servers(cases);
         for case in cases.values_mut() {
             case.reindex(to);
         }

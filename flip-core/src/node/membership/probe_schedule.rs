@@ -13,9 +13,9 @@
 //!
 //! This file only computes times. `probing` sends the pings and sets the timers.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 
@@ -26,7 +26,7 @@ const MARGIN_BOUNDS: (Duration, Duration) = (Duration::from_micros(1500), Durati
 /// The turns of one node with all others.
 #[derive(Debug, Default)]
 pub(crate) struct ProbeSchedule {
-    peers: BTreeMap<usize, PeerProbeState>,
+    peers: SortedMap<usize, PeerProbeState>,
 }
 
 /// The turns with one peer.
@@ -164,13 +164,13 @@ impl ProbeSchedule {
 
     /// Remaps positions after a config change.
     pub(crate) fn reindex(&mut self, to: &IndexMap) {
-        to.by_server(&mut self.peers);
+        to.map_of_servers(&mut self.peers);
     }
 
     /// Forgets all outstanding pings after a stall. Returns the peers that had one.
     pub(crate) fn clear_unanswered(&mut self) -> Vec<usize> {
         let mut servers = Vec::new();
-        for (server, peer) in &mut self.peers {
+        for (server, peer) in self.peers.iter_mut() {
             if peer.oldest_unanswered.is_some() {
                 peer.oldest_unanswered = None;
                 servers.push(*server);

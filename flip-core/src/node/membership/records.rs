@@ -4,9 +4,10 @@
 //! This file only holds the data. The other files of `membership` read and write the fields. A
 //! *flap* is a recent verdict.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::base::voter_set::SetId;
 use crate::config::DigestFormat;
@@ -14,7 +15,7 @@ use crate::config::index_map::IndexMap;
 
 /// One record for each server of which there is something to remember.
 #[derive(Debug, Default)]
-pub(crate) struct ServerRecords(BTreeMap<usize, ServerRecord>);
+pub(crate) struct ServerRecords(SortedMap<usize, ServerRecord>);
 
 /// This node's notes about one other server, which "it" means in the fields.
 #[derive(Debug, Default)]
@@ -39,7 +40,7 @@ pub(crate) struct ServerRecord {
     /// Since when every ping to it has asked for its feature version.
     pub(super) version_asked_since: Option<Time>,
     /// The times of the recent verdicts on it, by the generation that was declared down.
-    pub(super) flaps: BTreeMap<u64, Time>,
+    pub(super) flaps: SortedMap<u64, Time>,
     /// The newest verdict on it, while voters have not acknowledged that.
     pub(super) verdict_broadcast: Option<VerdictBroadcast>,
     pub(super) config: PeerConfigState,
@@ -103,7 +104,7 @@ impl ServerRecords {
     /// Remaps positions after a config change. A server whose config differs from the new one is
     /// detected and reported anew.
     pub(super) fn reindex(&mut self, to: &IndexMap) {
-        to.by_server(&mut self.0);
+        to.map_of_servers(&mut self.0);
         for record in self.0.values_mut() {
             if let Some(verdict) = &mut record.verdict_broadcast {
                 to.set_of_servers(&mut verdict.unacknowledged);

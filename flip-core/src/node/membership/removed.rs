@@ -20,7 +20,7 @@
 //! A removed server keeps running, because it may have been started before the others got the
 //! config that names it. `node::replica::readmission` decides whether it asks to join again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -29,6 +29,7 @@ use crate::base::coverage::reached;
 use crate::base::event::Event;
 use crate::base::id::ServerHash;
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::node::channel::ctx::Ctx;
 use crate::node::membership::Membership;
@@ -41,7 +42,7 @@ pub(crate) struct RemovalDetector {
     /// True if this node sees no quorum, or no other server. Only then do answers without a proof
     /// count as a removal.
     isolated: bool,
-    pub(super) queries: BTreeMap<ServerHash, RemovalQuery>,
+    pub(super) queries: SortedMap<ServerHash, RemovalQuery>,
     /// When a voter with a quorum last answered that it does not know this server.
     reported_unknown_at: Option<Time>,
     /// When a server last answered that it knows this one.
@@ -67,7 +68,7 @@ impl RemovalDetector {
         Self {
             rng: StdRng::from_seed(seed),
             isolated: true,
-            queries: BTreeMap::new(),
+            queries: SortedMap::new(),
             reported_unknown_at: None,
             reported_known_at: None,
             unaware_of_release: BTreeSet::new(),

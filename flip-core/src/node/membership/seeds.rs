@@ -9,13 +9,13 @@
 //! three servers of the config that are up. Any other member sends no beacons, and resolves the
 //! names only while it has no quorum or `is_needed_for_recovery` is set.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use rand::seq::IteratorRandom;
 
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::SeedAddress;
 use crate::interface::NodeOutput;
@@ -33,7 +33,7 @@ pub(crate) struct SeedDiscovery {
     seeds: Vec<SeedAddress>,
     /// True if the seeds may bootstrap a cluster. Only then do they need beacons.
     may_bootstrap: bool,
-    lookups: BTreeMap<String, SeedLookup>,
+    lookups: SortedMap<String, SeedLookup>,
     /// True while too few voters answer, in a member that may go on without them once DNS no longer
     /// lists them (`recover_after`). `node::discovery::gate` sets it.
     pub(crate) is_needed_for_recovery: bool,
@@ -54,7 +54,7 @@ impl SeedDiscovery {
     /// once.
     pub(crate) fn start(cx: &mut Ctx, seeds: Vec<SeedAddress>, may_bootstrap: bool) -> Self {
         let names = seeds.iter().map(|seed| &seed.host).filter(|host| host.parse::<IpAddr>().is_err());
-        let mut lookups = BTreeMap::new();
+        let mut lookups = SortedMap::new();
         for name in names {
             lookups.insert(name.clone(), SeedLookup { due: Some(cx.now), ..SeedLookup::default() });
         }
@@ -103,7 +103,7 @@ impl SeedDiscovery {
     }
 
     fn start_due_lookups(&mut self, cx: &mut Ctx) {
-        for (name, lookup) in &mut self.lookups {
+        for (name, lookup) in self.lookups.iter_mut() {
             if lookup.due.is_some_and(|due| due <= cx.now) {
                 lookup.due = None;
                 cx.emit(NodeOutput::Lookup { name: name.clone() });

@@ -21,13 +21,13 @@ mod reindex;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use self::leftovers::LeftoverUsage;
 use crate::base::coverage::reached;
 use crate::base::event::Event;
 use crate::base::id::ServerHash;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 use crate::config::{ItemMode, Model, merge};
@@ -44,7 +44,7 @@ pub(crate) struct ConfigAdoption {
     /// The last config that was handed in.
     pub(crate) wanted: Arc<Model>,
     /// The retired servers, and since when they are retired.
-    retired: BTreeMap<ServerHash, Time>,
+    retired: SortedMap<ServerHash, Time>,
     /// Earliest time for the next search for leftovers.
     next_cleanup: Time,
     pub(super) redefinitions: redefinitions::Redefinitions,
@@ -54,7 +54,7 @@ impl ConfigAdoption {
     pub(crate) fn new(config: Arc<Model>) -> Self {
         Self {
             wanted: config,
-            retired: BTreeMap::new(),
+            retired: SortedMap::new(),
             next_cleanup: Time::ZERO,
             redefinitions: redefinitions::Redefinitions::default(),
         }

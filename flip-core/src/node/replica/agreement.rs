@@ -12,9 +12,10 @@
 
 mod goal;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crate::base::id::ServerHash;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
 use crate::catalog::{self, CatalogEntry, CatalogKey};
@@ -37,7 +38,7 @@ pub(super) struct AgreementState {
     pub(super) is_forced: bool,
     /// For each server, the start time of the last finished *pull*, a fetch of its entries. This
     /// node has, or is storing, everything that the server's catalog had at that time.
-    pub(super) finished_pull_start: BTreeMap<ServerHash, Time>,
+    pub(super) finished_pull_start: SortedMap<ServerHash, Time>,
 }
 
 /// The voter set on which the voters have agreed.

@@ -17,13 +17,13 @@
 mod trials;
 mod view;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use self::trials::Trials;
 use self::view::{NodeBalanceSource, is_available, longest_warm_up};
 use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::member_stage::MemberStage;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::catalog::balance::{self, is_balanced_in_rounds};
 use crate::node::channel::ctx::NodeTimer;
@@ -45,7 +45,7 @@ pub(super) struct Balancer {
     needed_since: Option<Time>,
     /// For each item whose home has become unavailable, that server, so that it gets the item back
     /// when it returns.
-    former_homes: BTreeMap<ItemId, ServerHash>,
+    former_homes: SortedMap<ItemId, ServerHash>,
     trials: Trials,
 }
 

@@ -4,12 +4,11 @@
 //! `catalog_hints` collects them for the status of a node. A *dangling reference* is a name of a
 //! server or a system that does not exist.
 
-use std::collections::BTreeMap;
-
 use serde_json::{Map, Value};
 
 use crate::base::id::ServerHash;
 use crate::base::quorum::majority;
+use crate::base::sorted_map::SortedMap;
 use crate::catalog::{Catalog, Edit, EntryChanges, PER_HOST_INTERFACE_HINT, describe_changes_by_server};
 use crate::config::ItemMode;
 use crate::config::{Model, VOTES};
@@ -101,7 +100,7 @@ struct FileVariant {
 /// server's file would change on the others if it had a higher version.
 fn file_conflict_hint(cx: &Ctx, catalog: &Catalog) -> OperatorHint {
     let me = &cx.config.my().id;
-    let mut by_hash: BTreeMap<u64, FileVariant> = BTreeMap::new();
+    let mut by_hash: SortedMap<u64, FileVariant> = SortedMap::new();
     by_hash.entry(catalog.file().hash).or_default().ids.push(me.clone());
     for (server, other) in catalog.file_conflicts() {
         let variant = by_hash.entry(other.hash).or_default();

@@ -11,7 +11,7 @@ mod respond;
 mod tests;
 mod trial;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use super::precheck::Precheck;
 use super::verification::Verification;
 use crate::base::id::ServerHash;
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::Model;
 use crate::interface::{Effect, HostFindings, HostInspection};
@@ -39,7 +40,7 @@ const MAX_REPEAT_DELAY: Duration = Duration::from_millis(250);
 const PER_BYTE_REPEAT_DELAY: Duration = Duration::from_micros(1);
 
 /// The latest answer of each server, by its id.
-pub(super) type Answers = BTreeMap<String, Answer>;
+pub(super) type Answers = SortedMap<String, Answer>;
 
 /// The inquiries of this server, and those of others that it is answering.
 #[derive(Default)]
@@ -49,10 +50,10 @@ pub(super) struct Inquiries {
     /// One precheck runs at a time, so that each sees the result of the one before.
     pub(super) precheck: Option<Precheck>,
     /// By the id of the command.
-    pub(super) verifications: BTreeMap<u64, Verification>,
+    pub(super) verifications: SortedMap<u64, Verification>,
     /// For each server, the id of its last precheck, and the answer once it is known.
-    answered: BTreeMap<ServerHash, (u64, Option<Answer>)>,
-    inspections: BTreeMap<u64, Inspection>,
+    answered: SortedMap<ServerHash, (u64, Option<Answer>)>,
+    inspections: SortedMap<u64, Inspection>,
     next_id: u64,
 }
 

@@ -15,7 +15,7 @@
 mod address_changes;
 mod admission;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -24,6 +24,7 @@ use serde_json::{Map, Value};
 
 use crate::base::coverage::reached;
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::catalog::CatalogKey;
 use crate::config::DEFAULT_PORT;
@@ -53,11 +54,11 @@ type AttemptId = [u8; 16];
 pub(crate) struct JoinTable {
     /// The secret behind the challenges. It is drawn when the first one is needed.
     secret: Option<[u8; 32]>,
-    attempts: BTreeMap<AttemptId, JoinAttempt>,
+    attempts: SortedMap<AttemptId, JoinAttempt>,
     /// The attempts whose server id or address belongs to a member that seems to run, each with its
     /// beginning. `admission` pings that member to see whether it has answered since then.
-    contested: BTreeMap<AttemptId, Time>,
-    queries: BTreeMap<AttemptId, PendingProgramQuery>,
+    contested: SortedMap<AttemptId, Time>,
+    queries: SortedMap<AttemptId, PendingProgramQuery>,
     /// Requests that the program has not taken yet, with their ids.
     pub(crate) new_queries: VecDeque<(u64, String)>,
     /// The counter from which queries and the edits of `admission` get their numbers.

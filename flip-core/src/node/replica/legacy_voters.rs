@@ -44,11 +44,12 @@
 
 mod promotions;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::base::coverage::reached;
 use crate::base::id::ShortId;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::base::{limits, quorum};
 use crate::config::Model;
@@ -76,7 +77,7 @@ pub(crate) struct VoterChanges {
     last_id: u64,
     /// For each server that is to become a voter and has stored the catalog, when to propose that.
     /// The module `promotions` fills this.
-    scheduled_promotions: BTreeMap<ShortId, Time>,
+    scheduled_promotions: SortedMap<ShortId, Time>,
 }
 
 /// A proposal that this node accepted.
@@ -124,7 +125,7 @@ impl VoterChanges {
             proposal: None,
             accepted: Vec::new(),
             last_id: generation << 16 | 1,
-            scheduled_promotions: BTreeMap::new(),
+            scheduled_promotions: SortedMap::new(),
         }
     }
 

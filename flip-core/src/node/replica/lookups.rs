@@ -11,7 +11,7 @@
 //! this node takes no items without a quorum
 //! ([`Ctx::knows_all_addresses`](crate::node::channel::ctx::Ctx::knows_all_addresses)).
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +19,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::catalog::Edit;
 use crate::config::{self, HostName, Model, ResolvedHosts, is_host_name};
@@ -32,14 +33,14 @@ const INITIAL_LOOKUP_BACKOFF: Duration = Duration::from_secs(1);
 /// The answers for the host names in the config, and the lookups of them.
 pub(crate) struct HostLookups {
     pub(crate) answers: ResolvedHosts,
-    by_name: BTreeMap<Arc<str>, NameLookup>,
+    by_name: SortedMap<Arc<str>, NameLookup>,
     /// Names that the driver has not taken yet.
     pub(crate) queued: VecDeque<String>,
 }
 
 impl HostLookups {
     pub(crate) fn new(config: &Model) -> Self {
-        Self { answers: ResolvedHosts::in_config(config), by_name: BTreeMap::new(), queued: VecDeque::new() }
+        Self { answers: ResolvedHosts::in_config(config), by_name: SortedMap::new(), queued: VecDeque::new() }
     }
 }
 
@@ -66,7 +67,7 @@ impl ReplicaManager {
             cx.config.servers.get(cx.config.me).and_then(|me| me.host.as_ref()).map(|host| &host.name);
 
         // Several servers may share a name. It needs a lookup if any of them does.
-        let mut needs_lookup_by_name: BTreeMap<Arc<str>, bool> = BTreeMap::new();
+        let mut needs_lookup_by_name: SortedMap<Arc<str>, bool> = SortedMap::new();
         for (server, host) in cx.config.hosts().filter(|(_, host)| Some(&host.name) != own_name) {
             let is_responsive = members.is_up_and_responsive(server);
             let is_at_resolved_address = cx.config.servers[server].has_address(cx.addr_of(server));

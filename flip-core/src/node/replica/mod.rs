@@ -60,12 +60,13 @@ mod verification;
 mod voter_edits;
 mod write;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::id::ServerHash;
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::catalog::{
     Catalog, CatalogDigest, CatalogEntry, CatalogKey, ComposedModel, Edit, FileLayer, LibrarySettings,
@@ -152,7 +153,7 @@ pub(crate) struct Replica {
 
 /// Servers whose complete catalog was pulled. If the pull fetched the whole catalog (a *full
 /// sync*), the value has that catalog's keys and floor.
-type CatchUpSources = BTreeMap<ServerHash, Option<FullSyncProgress>>;
+type CatchUpSources = SortedMap<ServerHash, Option<FullSyncProgress>>;
 
 /// Changes that wait for the disk.
 #[derive(Default)]

@@ -10,7 +10,7 @@
 //! nothing. Neither does a drained server, which may stop at any time. Any other problem is a
 //! warning.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +20,7 @@ use super::{EditRequest, Replica, ReplicaManager};
 use crate::base::event::ItemState;
 use crate::base::fitness::Fitness;
 use crate::base::id::{ItemId, ItemRef};
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::catalog::CatalogKey;
 use crate::config::{DEFAULT_PROBE_MS, ItemProperty, Model, ModelItem};
@@ -248,13 +249,13 @@ pub(super) fn addresses(item: &ModelItem) -> impl Iterator<Item = IpAddr> {
 pub(super) struct RunningItems<'a> {
     base: &'a LowerLayers,
     pub(super) proposed: &'a Model,
-    by_address: BTreeMap<IpAddr, ItemRef>,
+    by_address: SortedMap<IpAddr, ItemRef>,
 }
 
 impl<'a> RunningItems<'a> {
     pub(super) fn new(base: &'a LowerLayers, proposed: &'a Model) -> Self {
         let config = &base.cx.config;
-        let mut by_address = BTreeMap::new();
+        let mut by_address = SortedMap::new();
         for at in config.items_with(ItemProperty::Addressed) {
             by_address.extend(addresses(config.item_at(at)).map(|address| (address, at)));
         }
@@ -382,7 +383,7 @@ pub(super) fn describe_reasons(
 /// Returns a warning for each problem that a server has reported.
 pub(super) fn warnings(config: &Model, items: &[AffectedItem], answers: &Answers) -> Vec<String> {
     let specs = items.iter().map(|item| config.item_at(item.at));
-    let names: BTreeMap<_, _> = specs.map(|item| (item.id.0, item.name.as_str())).collect();
+    let names: SortedMap<_, _> = specs.map(|item| (item.id.0, item.name.as_str())).collect();
 
     let mut warnings = Vec::new();
     for (server, answer) in answers {

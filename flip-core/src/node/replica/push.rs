@@ -12,11 +12,12 @@
 
 mod receive;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::base::coverage::reached;
 use crate::base::id::ServerHash;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::base::{limits, quorum};
 use crate::catalog::disk::size_of_entry;
@@ -46,7 +47,7 @@ const MAX_BROADCAST_ATTEMPTS: u32 = 2;
 #[derive(Default)]
 pub(super) struct Pushes {
     /// Those that wait for acknowledgements, by their ids.
-    by_id: BTreeMap<u64, EntryPush>,
+    by_id: SortedMap<u64, EntryPush>,
     /// True from the end of a write until its edits are pushed.
     is_expected: bool,
 }
@@ -151,7 +152,7 @@ impl ReplicaManager {
 
         let mut due = Vec::new();
         let mut late = Vec::new();
-        for (id, push) in &mut replica.pushes.by_id {
+        for (id, push) in replica.pushes.by_id.iter_mut() {
             if push.waiters.iter().any(|waiter| waiter.deadline <= base.cx.now) {
                 late.push(*id);
             }
@@ -262,7 +263,7 @@ impl ReplicaManager {
 
         let peer = base.cx.hash_of(server);
         let mut pushes = Vec::new();
-        for (id, push) in &mut replica.pushes.by_id {
+        for (id, push) in replica.pushes.by_id.iter_mut() {
             if push.former_voters.as_ref().is_some_and(|former| former.contains(&peer)) {
                 push.acked_by.insert(peer);
                 pushes.push(*id);

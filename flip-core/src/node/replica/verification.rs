@@ -5,7 +5,7 @@
 //! until each item is confirmed by one that runs the change. Their published states would not do,
 //! because an item that is still up with its old definition looks the same there.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::admit::AcceptedChange;
@@ -13,6 +13,7 @@ use super::inquiry::{Inquiry, can_answer};
 use super::precheck::{Standing, describe_reasons, possible_holders};
 use super::{EditRequest, Replica, ReplicaManager};
 use crate::base::id::ItemId;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::interface::{ChangeMode, CommandFailure, FailureKind, NodeOutput};
 use crate::node::items::Items;
@@ -29,7 +30,7 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Verification {
     pub(super) inquiry: Inquiry,
     /// The names of the items.
-    names: BTreeMap<u64, String>,
+    names: SortedMap<u64, String>,
     /// The answer for the operator; none until the change is stored.
     description: Option<String>,
     is_of_file: bool,
@@ -69,7 +70,7 @@ impl Verification {
     /// Returns whether an item has failed on every server that is up and may hold it.
     fn has_failed_everywhere(&self, base: &LowerLayers) -> bool {
         let LowerLayers { cx, members, .. } = base;
-        let mut failures: BTreeMap<u64, Vec<&String>> = BTreeMap::new();
+        let mut failures: SortedMap<u64, Vec<&String>> = SortedMap::new();
         for (server, answer) in &self.inquiry.answers {
             let fatal = answer.problems.iter().filter(|problem| problem.is_fatal);
             for item in fatal.flat_map(|problem| &problem.items) {
@@ -128,7 +129,7 @@ impl Replica {
         }
 
         let specs = served.iter().map(|item| config.item_at(item.at));
-        let names: BTreeMap<_, _> = specs.map(|item| (item.id.0, item.name.clone())).collect();
+        let names: SortedMap<_, _> = specs.map(|item| (item.id.0, item.name.clone())).collect();
         let question =
             Question { items: names.keys().copied().collect(), topic: Topic::Verification(marks.clone()) };
         let inquiry = self.inquiries.open(question, possible_holders(config, &served));

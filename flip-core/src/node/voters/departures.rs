@@ -150,7 +150,7 @@ impl VoterAgreement {
     pub(super) fn update_failure_domains(&mut self, base: &LowerLayers) {
         let LowerLayers { cx, members, gossip, .. } = base;
         let Some(goal) = &mut self.goal else { return };
-        for (name, domain) in &mut goal.spares {
+        for (name, domain) in goal.spares.iter_mut() {
             let facts = cx.config.servers.with_id(name).and_then(|at| gossip.script_facts_of(members, at));
             if let Some(zone) = facts.and_then(|published| published.facts.get(ZONE_FACT)) {
                 *domain = FailureDomain::of_zone(zone);

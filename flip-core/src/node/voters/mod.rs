@@ -39,12 +39,12 @@ mod switching;
 mod tests;
 mod tokens;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use self::consensus::ProposalAttempt;
 use self::peers::PeerRecord;
 use self::storage::StateWriter;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::base::voter_set::{DiskId, SetId, VoterSet};
 use crate::catalog::CatalogDigest;
@@ -73,7 +73,7 @@ pub(crate) struct VoterAgreement {
     state: VoterState,
     writer: StateWriter,
     /// By server name.
-    peers: BTreeMap<String, PeerRecord>,
+    peers: SortedMap<String, PeerRecord>,
     /// The voters that the catalog asks for; none without a set or a valid catalog.
     goal: Option<VoterGoal>,
     /// The catalog and the digest of the config that the goal was computed from.
@@ -142,7 +142,7 @@ impl VoterAgreement {
         Self {
             state,
             writer: StateWriter::new(stored),
-            peers: BTreeMap::new(),
+            peers: SortedMap::new(),
             goal: None,
             goal_inputs: None,
             attempt: ProposalAttempt::new(base.cx.random_number()),

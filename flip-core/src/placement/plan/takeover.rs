@@ -7,12 +7,11 @@
 //! The item's policy `isolated` changes the need for a quorum. With `Take`, none is needed. With
 //! `Drop`, even the holder keeps the item only while a quorum renews its lease.
 
-use std::collections::BTreeMap;
-
 use super::state::HypotheticalCluster;
 use super::{ClusterSnapshot, ClusterState};
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
+use crate::base::sorted_map::SortedMap;
 use crate::config::{Check, Config, IsolationPolicy, Model, SystemKind};
 use crate::placement::eligible::SystemRules;
 
@@ -69,7 +68,7 @@ pub(crate) fn unprotected_items_given_faults(
 ) -> Vec<UnprotectedItem> {
     let mut unprotected = Vec::new();
     // The rules are computed once for each system and holder, and serve for all of its items.
-    let mut rules_without_holder = BTreeMap::new();
+    let mut rules_without_holder = SortedMap::new();
     // The items of a system in trial mode are still managed by another failover tool.
     for &item in items.iter().filter(|at| !config.systems[at.system].trial) {
         let spec = config.item_at(item);

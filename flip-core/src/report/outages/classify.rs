@@ -18,11 +18,12 @@
 //! judged in two *views*: what really happened, and what would have happened with flip. A server is
 //! *trusted* while it has a quorum and is not declared down. All times are in milliseconds.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::evidence::{EvidenceKind, EvidenceSpan, OutageEvidence};
 use super::slice::{ServerIdSet, SpanEdge, TimeSlice};
 use super::{CORRELATION_WINDOW_MS, ORPHAN_TTL_MS};
+use crate::base::sorted_map::SortedMap;
 
 /// How soon after losing its quorum a server must get an address for that to be a takeover, in
 /// milliseconds. keepalived needs 3.6 s by default, and the profile `wan` about 7 s.
@@ -74,7 +75,7 @@ impl ItemEvidence<'_> {
     pub(super) fn intervals(&self, from: u64, to: u64) -> Vec<OutageInterval> {
         let mut slice = TimeSlice::default();
         // The outages that go on, with the times at which they began.
-        let mut open: BTreeMap<(OutageView, OutageKind), u64> = BTreeMap::new();
+        let mut open: SortedMap<(OutageView, OutageKind), u64> = SortedMap::new();
         let mut intervals = Vec::new();
 
         let edges = self.edges(from, to);

@@ -15,9 +15,8 @@
 //! `inference` then adds what no daemon could log, and `classify` and `causes` query the result.
 //! All times are milliseconds since 1970.
 
-use std::collections::BTreeMap;
-
 use super::{HOST_ONLY_SUBJECT, ObservedSpan, PeerObservation, ServerSpans, SpanKind};
+use crate::base::sorted_map::SortedMap;
 
 /// The things that can be true for a server during an [`EvidenceSpan`]. "It" is that server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,7 +77,7 @@ pub(super) struct OutageEvidence<'a> {
     /// The spans that concern no particular item.
     pub(super) server_spans: Vec<EvidenceSpan<'a>>,
     /// The spans about each item, by `system/name`.
-    pub(super) item_spans: BTreeMap<&'a str, Vec<EvidenceSpan<'a>>>,
+    pub(super) item_spans: SortedMap<&'a str, Vec<EvidenceSpan<'a>>>,
 }
 
 impl<'a> OutageEvidence<'a> {

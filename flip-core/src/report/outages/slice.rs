@@ -4,9 +4,10 @@
 //! the address". The sweep applies the beginning and the end of each span in the order of time. In
 //! between, it asks the `TimeSlice` for which servers something is true.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::evidence::{EvidenceKind, EvidenceSpan};
+use crate::base::sorted_map::SortedMap;
 
 pub(super) type ServerIdSet<'a> = BTreeSet<&'a str>;
 
@@ -20,7 +21,7 @@ pub(super) struct SpanEdge<'a> {
 /// The evidence that holds during one slice. For each kind, it counts the open spans by the pair
 /// (server that the span is about, server that recorded it).
 #[derive(Default)]
-pub(super) struct TimeSlice<'a>(BTreeMap<EvidenceKind, BTreeMap<(&'a str, &'a str), usize>>);
+pub(super) struct TimeSlice<'a>(SortedMap<EvidenceKind, SortedMap<(&'a str, &'a str), usize>>);
 
 impl<'a> TimeSlice<'a> {
     pub(super) fn apply(&mut self, edge: &SpanEdge<'a>) {

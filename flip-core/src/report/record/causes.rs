@@ -6,17 +6,17 @@
 //! `MoveCauses::add`, which carries the reason over from the first event to the second.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
 use super::Record;
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemId;
+use crate::base::sorted_map::SortedMap;
 use crate::config::Config;
 use crate::config::ItemStore;
 
 /// For each item whose hook is running, the reason why the hook was started.
 #[derive(Debug, Default)]
-pub struct MoveCauses(BTreeMap<ItemId, Reason>);
+pub struct MoveCauses(SortedMap<ItemId, Reason>);
 
 impl MoveCauses {
     /// Replaces the remembered cause of an item whose hook is running, if the caller knows a more

@@ -27,10 +27,10 @@
 //!  distorted                 yes  yes  no
 //! ```
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::MAX_CLOCK_DRIFT;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 
@@ -48,7 +48,7 @@ const RESULT_TTL: Duration = SAMPLE_WINDOW.saturating_mul(6);
 /// Compares the clocks of holders with the local clock.
 #[derive(Debug, Default)]
 pub struct ClockDriftMonitor {
-    peers: BTreeMap<usize, PeerClock>,
+    peers: SortedMap<usize, PeerClock>,
 }
 
 #[derive(Debug)]
@@ -115,7 +115,7 @@ impl ClockDriftMonitor {
     /// Remaps positions after a config change.
     pub fn reindex(&mut self, to: &IndexMap) {
         let Self { peers } = self;
-        to.by_server(peers);
+        to.map_of_servers(peers);
     }
 }
 

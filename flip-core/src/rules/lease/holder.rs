@@ -16,16 +16,16 @@
 //!
 //! In all methods, `at` is the position of an item, and `id` is the same item's name on the wire.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use smallvec::SmallVec;
 
 use super::ClaimEpoch;
 use crate::base::id::ItemId;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::config::index_map::{IndexMap, rekey};
+use crate::config::index_map::IndexMap;
 
 const MAX_UNRENEWED_ANSWERS: usize = 8;
 
@@ -51,7 +51,7 @@ pub struct LeaseHolder {
     /// How many grants a lease needs.
     quorum: usize,
     /// By item, the counter of its claim.
-    claims: BTreeMap<usize, u32>,
+    claims: SortedMap<usize, u32>,
     /// The voters that count, ascending.
     voters: Vec<usize>,
     /// The former voters and their quorum. While the voters change, a lease needs a quorum of both
@@ -59,9 +59,9 @@ pub struct LeaseHolder {
     former: Option<(Vec<usize>, usize)>,
     /// By item, its deadline at the last change of the voters. It stays valid, so that the change
     /// interrupts no lease (rule V7).
-    kept_deadlines: BTreeMap<usize, Time>,
+    kept_deadlines: SortedMap<usize, Time>,
     /// The grants of each voter, and of servers that are about to become voters.
-    grants: BTreeMap<usize, VoterGrants>,
+    grants: SortedMap<usize, VoterGrants>,
     /// The length of `claims`.
     count: usize,
 }
@@ -69,7 +69,7 @@ pub struct LeaseHolder {
 /// The grants of one voter.
 #[derive(Clone, Debug, Default)]
 struct VoterGrants {
-    items: BTreeMap<usize, HeldGrant>,
+    items: SortedMap<usize, HeldGrant>,
     /// Sum of the digests of all current grants: each renewal carries it.
     digest: u64,
     /// When the newest renewal that the voter acknowledged was sent, and the length that it asked
@@ -113,10 +113,10 @@ impl LeaseHolder {
             previous_lease: lease,
             shortest_lease: lease,
             quorum,
-            claims: BTreeMap::new(),
+            claims: SortedMap::new(),
             voters: voters.to_vec(),
             former: None,
-            kept_deadlines: BTreeMap::new(),
+            kept_deadlines: SortedMap::new(),
             grants: voters.iter().map(|voter| (*voter, VoterGrants::default())).collect(),
             count: 0,
         }
@@ -135,11 +135,11 @@ impl LeaseHolder {
         lease: Duration,
         now: Time,
     ) {
-        rekey(&mut self.claims, at);
-        rekey(&mut self.kept_deadlines, at);
+        self.claims.rekey(at);
+        self.kept_deadlines.rekey(at);
         self.count = self.claims.len();
         for granted in self.grants.values_mut() {
-            rekey(&mut granted.items, at);
+            granted.items.rekey(at);
         }
         self.reindex_servers(to, voters, lease, now);
     }
@@ -155,7 +155,7 @@ impl LeaseHolder {
         self.quorum = quorum;
         self.voters = voters.to_vec();
 
-        to.by_server(&mut self.grants);
+        to.map_of_servers(&mut self.grants);
         self.grants.retain(|voter, _| granters.contains(voter));
         for voter in granters {
             self.grants.entry(*voter).or_default();
@@ -202,9 +202,9 @@ impl LeaseHolder {
 
     /// Claims an item under a new epoch, unless it is claimed already (R1: no epoch is used twice).
     pub fn claim(&mut self, at: usize) {
-        if let Entry::Vacant(claim) = self.claims.entry(at) {
+        if !self.claims.contains_key(&at) {
             self.counter += 1;
-            claim.insert(self.counter);
+            self.claims.insert(at, self.counter);
             self.count += 1;
         }
     }

@@ -19,10 +19,11 @@
 //! The attached claims are grouped by their *granters*, the voters that have granted them. There is
 //! one group at rest, and a second one while a voter is down or has just started.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::LeaseHolder;
 use super::holder::Granters;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 
 /// The claims of a node, by whether they share the deadline. They are positions of items.
@@ -30,7 +31,7 @@ use crate::base::time::Time;
 pub(crate) struct SharedDeadline {
     until: Time,
     /// No group is empty.
-    attached: BTreeMap<Granters, BTreeSet<usize>>,
+    attached: SortedMap<Granters, BTreeSet<usize>>,
     detached: BTreeSet<usize>,
 }
 

@@ -24,11 +24,11 @@
 //! set (V5, V6), whose number makes its token higher. A voter that has lost its disk returns only
 //! in a later set (V3).
 
-use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
 
 use super::{ClaimEpoch, LeaseHolder};
 use crate::base::id::ItemId;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 
 const COUNTER_BITS: u32 = 30;
@@ -55,7 +55,7 @@ pub(crate) struct TokenCounter {
     /// The ceiling on this node's disk. The node sends no vote for a higher token.
     pub(crate) stored_ceiling: u64,
     /// The last token that this node has accepted for each item of the config, and its claim.
-    accepted: BTreeMap<ItemId, (u64, ClaimEpoch)>,
+    accepted: SortedMap<ItemId, (u64, ClaimEpoch)>,
     /// An upper bound for the tokens that this node has accepted and then forgotten. An item
     /// without an entry in `accepted` needs a token above it.
     floor: u64,
@@ -137,7 +137,7 @@ pub(crate) struct ClaimToken {
     /// The token that the voters are asked for.
     pub(crate) proposed: Option<u64>,
     /// The voters that have accepted it, each with the end of the grant in which it did.
-    pub(crate) votes: BTreeMap<usize, Time>,
+    pub(crate) votes: SortedMap<usize, Time>,
     /// The token that a quorum has accepted. It never changes.
     pub(crate) confirmed: Option<u64>,
     /// Until when the lease has no gap. After a gap, another server may have held the item.
@@ -147,14 +147,14 @@ pub(crate) struct ClaimToken {
 /// The tokens of a node's claims, by the position of the item. An item without a claim has an empty
 /// one.
 #[derive(Debug, Default)]
-pub(crate) struct ClaimTokens(pub(crate) BTreeMap<usize, ClaimToken>);
+pub(crate) struct ClaimTokens(pub(crate) SortedMap<usize, ClaimToken>);
 
 impl Index<usize> for ClaimTokens {
     type Output = ClaimToken;
 
     fn index(&self, at: usize) -> &ClaimToken {
         static EMPTY: ClaimToken =
-            ClaimToken { proposed: None, votes: BTreeMap::new(), confirmed: None, held_until: None };
+            ClaimToken { proposed: None, votes: SortedMap::new(), confirmed: None, held_until: None };
         self.0.get(&at).unwrap_or(&EMPTY)
     }
 }
@@ -273,7 +273,7 @@ mod tests {
             (0..3).for_each(|voter| holder.answered(voter, (0, X), 1, now, ClaimResponse::Granted, now));
         };
         grant(&mut holder, at(5000));
-        let votes = BTreeMap::from([(0, at(5000)), (1, at(9000))]);
+        let votes = SortedMap::from([(0, at(5000)), (1, at(9000))]);
         let mut token = ClaimToken { proposed: Some(7), votes, ..ClaimToken::default() };
         assert!(!token.update_from_grants(&holder, 0, at(5000)), "one vote has ended with its grant");
         token.votes.insert(2, at(9000));

@@ -14,12 +14,13 @@
 //! the caller), so that the next run knows how long to wait. R1 to R10 are in
 //! `docs/internals/guarantees.md`.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::by_slot::BySlot;
 use super::{ClaimEpoch, promise_duration, quarantine_duration};
 use crate::base::id::ItemId;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 
@@ -44,11 +45,11 @@ pub struct LeaseVoter {
     /// The newest release of each item, as the node and its claim. A claim from before it that
     /// arrives late is not granted.
     released: BySlot<(usize, ClaimEpoch)>,
-    by_holder: BTreeMap<usize, HolderPromises>,
+    by_holder: SortedMap<usize, HolderPromises>,
     /// The ends of promises to servers that the config has dropped. Only time ends them.
-    orphaned: BTreeMap<ItemId, Time>,
+    orphaned: SortedMap<ItemId, Time>,
     /// The times to stop of the few promises that have one, by their claims.
-    stops: BTreeMap<ClaimEpoch, PromisedStop>,
+    stops: SortedMap<ClaimEpoch, PromisedStop>,
 }
 
 /// How long a promise outlasts the lease, so that the holder can stop the item (R15).
@@ -136,9 +137,9 @@ impl LeaseVoter {
             no_new_grants_until: Time::ZERO,
             promises: BySlot::default(),
             released: BySlot::default(),
-            by_holder: BTreeMap::new(),
-            orphaned: BTreeMap::new(),
-            stops: BTreeMap::new(),
+            by_holder: SortedMap::new(),
+            orphaned: SortedMap::new(),
+            stops: SortedMap::new(),
         }
     }
 
@@ -183,7 +184,7 @@ impl LeaseVoter {
 
         self.promises.update(|promised| Some(LeasePromise { to: to.server(promised.to)?, ..promised }));
         self.released.update(|(by, epoch)| Some((to.server(by)?, epoch)));
-        to.by_server(&mut self.by_holder);
+        to.map_of_servers(&mut self.by_holder);
     }
 
     /// Drops all that is known of an item, whose promise must have ended.
@@ -449,7 +450,7 @@ impl LeaseVoter {
 impl LeaseVoter {
     /// Asserts what the fields promise. `id_at` returns the id of the item at a position.
     pub(crate) fn validate(&self, id_at: impl Fn(usize) -> ItemId) {
-        let mut digests: BTreeMap<usize, u64> = self.by_holder.keys().map(|holder| (*holder, 0)).collect();
+        let mut digests: SortedMap<usize, u64> = self.by_holder.keys().map(|holder| (*holder, 0)).collect();
         for at in 0..self.promises.len() {
             let Some(promise) = &self.promises[at] else { continue };
             let digest = digests.get_mut(&promise.to).expect("each promise is among those of its holder");

@@ -5,13 +5,13 @@
 //! dropped, because in flip only a quorum may do that. The timer of the periodic gossip is parked
 //! while there is nothing to spread, so that it causes no wake-ups.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use foca::{Notification, Runtime, Timer};
 
 use super::SwimOutput;
 use crate::base::id::Peer;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 
 #[derive(Default)]
@@ -19,7 +19,7 @@ pub(super) struct FocaRuntime {
     /// The time of the call into foca that is under way.
     pub(super) now: Time,
     /// The timers by their due time and a serial number, which keeps the order of submission.
-    timers: BTreeMap<(Time, u64), PendingTimer>,
+    timers: SortedMap<(Time, u64), PendingTimer>,
     last_serial: u64,
     /// The least time between two probes, if that is more than foca asks for.
     pub(super) min_probe_period: Duration,

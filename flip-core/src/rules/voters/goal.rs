@@ -4,11 +4,12 @@
 //! The safety of leases does not depend on anything here: a step takes effect only if the voters
 //! agree on it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::spread::FailureDomain;
 use crate::base::hash::finalize_u64;
 use crate::base::limits::AUTO_VOTER_TARGET;
+use crate::base::sorted_map::SortedMap;
 use crate::base::voter_set::{Voter, is_majority};
 
 /// The servers that are to vote.
@@ -18,7 +19,7 @@ pub(crate) struct VoterGoal {
     pub(crate) voters: BTreeSet<String>,
     /// The spares, each with its zone or subnet. A spare keeps a vote that it has, and gets one
     /// while there are fewer than three voters.
-    pub(crate) spares: BTreeMap<String, FailureDomain>,
+    pub(crate) spares: SortedMap<String, FailureDomain>,
     /// True if the number of voters follows that of the members, between three and five. The
     /// modules `spread` and `handover` act on it.
     pub(crate) is_autoscaled: bool,

@@ -18,8 +18,7 @@
 //! the acceptor, and decides whether the answers are a quorum. A voter is identified by its name
 //! and the id of its disk, because a server that has lost its disk has forgotten its promises.
 
-use std::collections::BTreeMap;
-
+use crate::base::sorted_map::SortedMap;
 use crate::base::voter_set::{DiskId, VoterSet};
 use crate::wire::voters::{Acceptor, Proposal, ProposalNumber};
 
@@ -45,12 +44,12 @@ pub(crate) struct Proposer {
     /// The highest proposal that the acceptors have reported in phase 1.
     highest: Option<Proposal>,
     /// The acceptors that have agreed in this phase, and their disks.
-    agreed: BTreeMap<String, DiskId>,
+    agreed: SortedMap<String, DiskId>,
 }
 
 impl Proposer {
     pub(crate) const fn new(number: ProposalNumber) -> Self {
-        Self { number, proposed: None, highest: None, agreed: BTreeMap::new() }
+        Self { number, proposed: None, highest: None, agreed: SortedMap::new() }
     }
 
     /// Counts an acceptor's vote. Returns false if it has promised a higher number, which ends this

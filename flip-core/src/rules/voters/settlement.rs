@@ -12,17 +12,16 @@
 //! Each report names the reporter's disk, because a voter that has lost its disk does not count
 //! towards a majority.
 
-use std::collections::BTreeMap;
-
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::base::voter_set::{DiskId, VoterSet, is_quorum};
 
 /// One server's knowledge of how far the change to one set has come.
 #[derive(Debug, Default)]
 pub(crate) struct Settlement {
-    reports: BTreeMap<String, StoreReport>,
+    reports: SortedMap<String, StoreReport>,
     /// The servers that have fetched the catalogs of a quorum of the former voters.
-    caught_up: BTreeMap<String, DiskId>,
+    caught_up: SortedMap<String, DiskId>,
 }
 
 /// A server's report that it has stored the new set.
@@ -54,7 +53,7 @@ impl Settlement {
     /// Marks the catalogs that this server has fetched. `is_fetched` gets the name of a reporter,
     /// and the time of its report.
     pub(crate) fn mark_fetched(&mut self, mut is_fetched: impl FnMut(&str, Time) -> bool) {
-        for (name, report) in &mut self.reports {
+        for (name, report) in self.reports.iter_mut() {
             report.is_fetched = report.is_fetched || is_fetched(name, report.received);
         }
     }

@@ -6,11 +6,10 @@
 //!    arrived, or again after a timeout.
 //! 3. `finish_reassembly` acknowledges the complete message with a request for an empty range.
 
-use std::collections::BTreeMap;
-
 use super::{FRAGMENTED_CONN_BASE, LongMessages, LongTransport};
 use crate::base::coverage::reached;
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::wire::fragments::{Fragment, FragmentRequest};
@@ -40,7 +39,7 @@ pub(crate) struct ReassemblyBuffer {
     /// The beginning of the message, as far as it has arrived without gaps.
     pub(crate) data: Vec<u8>,
     /// Fragments that arrived after a gap, by position.
-    out_of_order: BTreeMap<usize, Vec<u8>>,
+    out_of_order: SortedMap<usize, Vec<u8>>,
     /// Position up to which fragments were requested.
     pub(crate) requested_up_to: usize,
     /// When fragments were last requested.
@@ -204,8 +203,9 @@ impl ReassemblyBuffer {
         self.data.extend_from_slice(new);
 
         // The fragment may have closed the gap before those that arrived early.
-        while let Some(next) = self.out_of_order.first_entry().filter(|next| *next.key() <= self.data.len()) {
-            let (at, data) = next.remove_entry();
+        while self.out_of_order.keys().next().is_some_and(|at| *at <= self.data.len())
+            && let Some((at, data)) = self.out_of_order.pop_first()
+        {
             if let Some(new) = data.get(self.data.len() - at..) {
                 self.data.extend_from_slice(new);
             }

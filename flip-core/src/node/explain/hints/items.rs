@@ -3,11 +3,12 @@
 //! A *hint* describes a problem to the operator, with steps that solve it: commands (`run`) or
 //! advice in words (`act`). `hints.rs` collects the hints for `flip status`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crate::base::event::ItemState;
 use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::ItemRef;
+use crate::base::sorted_map::SortedMap;
 use crate::catalog::{Edit, HOME};
 use crate::config::{Check, Failback, ItemMode, ItemProperty};
 use crate::io::Command;
@@ -29,7 +30,7 @@ impl Observer<'_> {
         }
 
         // The items by system and by the servers that may hold them. Each such group gets one hint.
-        let mut unheld: BTreeMap<(usize, Vec<usize>), Vec<usize>> = BTreeMap::new();
+        let mut unheld: SortedMap<(usize, Vec<usize>), Vec<usize>> = SortedMap::new();
         for at in cx.item_refs() {
             // A holder may keep an item that belongs to a server that is down.
             let has_server = !self.items.assignment.assigned_holders(self.base, at).is_empty()

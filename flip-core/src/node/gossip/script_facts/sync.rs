@@ -7,12 +7,11 @@
 //! 3. If the receiver lacks some, it also answers with its own list, and step 2 repeats in the
 //!    other direction.
 
-use std::collections::BTreeMap;
-
 use rand::Rng;
 use rand::seq::SliceRandom;
 
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::node::channel::ctx::Ctx;
 use crate::node::gossip::Gossip;
 use crate::node::membership::Membership;
@@ -49,7 +48,7 @@ impl Gossip {
         from: usize,
         versions: &[ScriptFactVersion],
     ) {
-        let mut their_versions = BTreeMap::new();
+        let mut their_versions = SortedMap::new();
         let mut lacks_facts = false;
         for entry in versions {
             let Some(server) = cx.server_of(entry.about) else { continue };

@@ -13,12 +13,13 @@ mod move_cause;
 mod versions;
 mod without_quorum;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::base::coverage::reached;
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef};
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::catalog::balance::awaits_first_round;
 use crate::config::index_map::IndexMap;
@@ -40,7 +41,7 @@ pub(crate) struct Assignment {
     reachable: ReachablePlacement,
     /// By system, the placement without the servers that run another config. Computed when
     /// needed.
-    same_config_placement: BTreeMap<usize, Placement>,
+    same_config_placement: SortedMap<usize, Placement>,
     /// The earliest time at which placement is computed again, unless that is urgent.
     next_placement: Time,
     /// Placement was never computed, or is put off because more servers may be declared down in a
@@ -58,7 +59,7 @@ pub(crate) struct Assignment {
     waiting_versions: BTreeSet<usize>,
     /// For each item that stays here although its home is another server, the time since which its
     /// home has been eligible for the item.
-    home_eligible_since: BTreeMap<ItemId, Time>,
+    home_eligible_since: SortedMap<ItemId, Time>,
 }
 
 impl Assignment {

@@ -15,13 +15,12 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-
 use bincode::{Decode, Encode};
 
 use crate::base::codec;
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef};
+use crate::base::sorted_map::SortedMap;
 use crate::config::SystemKind;
 use crate::interface::StateWrite;
 use crate::node::channel::ctx::Ctx;
@@ -30,7 +29,7 @@ use crate::node::items::base::LowerLayers;
 
 /// The services that have failed on this server.
 #[derive(Debug, Default)]
-pub(crate) struct ServiceBans(BTreeMap<ItemId, Ban>);
+pub(crate) struct ServiceBans(SortedMap<ItemId, Ban>);
 
 #[derive(Debug)]
 struct Ban {

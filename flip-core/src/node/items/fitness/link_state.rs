@@ -28,12 +28,12 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::base::event::Event;
 use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::ItemRef;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::{Time, millis};
 use crate::config::Model;
 use crate::config::index_map::IndexMap;
@@ -53,10 +53,10 @@ const CLAIM_TTL: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(crate) struct LinkFaults {
     // Each one is an item of the config, so the map needs no limit of its own.
-    faults: BTreeMap<ItemRef, ItemLinkFault>,
+    faults: SortedMap<ItemRef, ItemLinkFault>,
     pub(super) systems: SystemFaults,
     /// The items that still work with their old definition, and would not with their new one.
-    pub(super) broken_redefinitions: BTreeMap<ItemRef, ItemLinkFault>,
+    pub(super) broken_redefinitions: SortedMap<ItemRef, ItemLinkFault>,
 }
 
 /// The reason why an item may not be here, or not yet.
@@ -290,12 +290,12 @@ impl LinkFaults {
     pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Model, new: &Model) -> bool {
         let Self { faults, systems, broken_redefinitions } = self;
         systems.reindex(to);
-        to.by_item(broken_redefinitions);
+        to.map_of_items(broken_redefinitions);
 
         let count = faults.len();
         faults.retain(|at, _| do_driver_reports_still_apply(*at, to, old, new));
         let has_dropped_fault = faults.len() < count;
-        to.by_item(faults);
+        to.map_of_items(faults);
         has_dropped_fault
     }
 

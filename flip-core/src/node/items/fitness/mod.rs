@@ -28,11 +28,10 @@ mod system_faults;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-
 use crate::base::event::ItemState;
 use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::ItemRef;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::Model;
 use crate::config::index_map::IndexMap;
@@ -157,7 +156,7 @@ impl FitnessTracker {
             .chain(self.notify.items())
             .chain(held.filter(|at| table.monitor_fault(base, *at).is_some()));
 
-        let mut items = BTreeMap::new();
+        let mut items = SortedMap::new();
         for at in candidates {
             let fitness = self.own_fitness(at);
             // Servers compare single checks only if the item is unhealthy on all of them.

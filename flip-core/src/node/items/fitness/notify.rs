@@ -4,10 +4,9 @@
 //! After a release, it may still be turning the service into a replica. That says nothing against
 //! the server, so placement does not know of it, and no other kind of move waits.
 
-use std::collections::BTreeMap;
-
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::NodeTimer;
@@ -18,11 +17,11 @@ use crate::node::items::table::ItemTable;
 
 /// The items whose `notify` program is running here, each with the time at which it times out.
 #[derive(Debug, Default)]
-pub(super) struct NotifyRuns(BTreeMap<ItemRef, Time>);
+pub(super) struct NotifyRuns(SortedMap<ItemRef, Time>);
 
 impl NotifyRuns {
     pub(super) fn reindex(&mut self, to: &IndexMap) {
-        to.by_item(&mut self.0);
+        to.map_of_items(&mut self.0);
     }
 
     pub(super) fn items(&self) -> impl Iterator<Item = ItemRef> {

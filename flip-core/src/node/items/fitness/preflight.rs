@@ -7,11 +7,10 @@
 //! a standby, and takes an item only if no other server may. An API that is down for all servers
 //! thus moves nothing, and does not prevent a failover either.
 
-use std::collections::BTreeMap;
-
 use crate::base::event::{Event, ItemState};
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::{Time, millis};
 use crate::config::Model;
 use crate::config::index_map::IndexMap;
@@ -25,7 +24,7 @@ use crate::report::status::{CheckHealth, CheckStatus, PREFLIGHT_CHECK};
 
 /// The items whose last preflight has failed here.
 #[derive(Debug, Default)]
-pub(crate) struct PreflightFailures(BTreeMap<ItemRef, PreflightFailure>);
+pub(crate) struct PreflightFailures(SortedMap<ItemRef, PreflightFailure>);
 
 #[derive(Debug)]
 struct PreflightFailure {
@@ -44,7 +43,7 @@ impl PreflightFailures {
         let count = self.0.len();
         self.0.retain(|at, _| do_driver_reports_still_apply(*at, to, old, new));
 
-        to.by_item(&mut self.0);
+        to.map_of_items(&mut self.0);
         self.0.len() < count
     }
 

@@ -4,15 +4,15 @@
 //! That is one fact for the system, however many items it has. Each of them is then unusable here,
 //! as with a dead link (`link_state.rs`).
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::event::Event;
 use crate::base::id::ItemRef;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::Model;
-use crate::config::index_map::{IndexMap, rekey};
+use crate::config::index_map::IndexMap;
 use crate::interface::SystemFault;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::fitness::FitnessTracker;
@@ -23,9 +23,9 @@ use crate::node::items::table::ItemTable;
 #[derive(Debug, Default)]
 pub(super) struct SystemFaults {
     /// The driver's last word on each system with a fault, by name. It outlasts the config.
-    reported: BTreeMap<String, SystemFault>,
+    reported: SortedMap<String, SystemFault>,
     /// The faults of the systems in which this server takes part, by position.
-    faults: BTreeMap<usize, ActiveFault>,
+    faults: SortedMap<usize, ActiveFault>,
 }
 
 #[derive(Debug)]
@@ -87,7 +87,7 @@ impl LinkFaults {
 
 impl SystemFaults {
     pub(super) fn reindex(&mut self, to: &IndexMap) {
-        rekey(&mut self.faults, |system| to.system(system));
+        self.faults.rekey(|system| to.system(system));
     }
 
     pub(super) fn get(&self, system: usize) -> Option<&ItemLinkFault> {

@@ -5,10 +5,11 @@
 //! more, the system's `post` hook runs once, and gets all the changes. A failure is reported and
 //! not retried: the hook is called again after the next moves.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemRef;
+use crate::base::sorted_map::SortedMap;
 use crate::config::index_map::IndexMap;
 use crate::interface::Effect;
 use crate::io::{Change, PostCall};
@@ -29,7 +30,7 @@ struct SystemPostState {
     /// Items that are here.
     here: BTreeSet<usize>,
     /// Items that have changed since the last call.
-    changed: BTreeMap<usize, ItemChange>,
+    changed: SortedMap<usize, ItemChange>,
     /// The id of the `post` hook that runs, if any.
     running: Option<u64>,
 }

@@ -1,15 +1,14 @@
 //! The hooks that this node has started, and whose results it awaits.
 
-use std::collections::BTreeMap;
-
 use crate::base::id::ItemRef;
+use crate::base::sorted_map::SortedMap;
 use crate::config::index_map::IndexMap;
 use crate::io::HookAction;
 
 /// The running hooks of items, by id. Ids begin at 1, and `post` hooks use them too.
 #[derive(Debug, Default)]
 pub(crate) struct RunningHooks {
-    by_id: BTreeMap<u64, (ItemRef, HookAction)>,
+    by_id: SortedMap<u64, (ItemRef, HookAction)>,
     last_id: u64,
 }
 

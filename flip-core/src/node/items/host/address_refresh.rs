@@ -7,13 +7,13 @@
 //! The timer waits at least one *tick*, a 32nd of a lease, for a round that this module asks for.
 //! So `wake_at(now)` means "look again in a tick", and does not cause a busy loop.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::base::coverage::reached;
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::io::Lifetime;
 use crate::node::channel::ctx::Ctx;
@@ -39,7 +39,7 @@ impl Items {
         base.leases.finish_refresh_round(base.cx.now, round.next);
 
         // One call gives the same lifetime to items of one system.
-        let mut calls: BTreeMap<(usize, u32, Option<Time>), Vec<usize>> = BTreeMap::new();
+        let mut calls: SortedMap<(usize, u32, Option<Time>), Vec<usize>> = SortedMap::new();
         for Refresh { at, wanted, .. } in round.due {
             calls.entry((at.system, wanted.seconds, wanted.latest)).or_default().push(at.item);
         }

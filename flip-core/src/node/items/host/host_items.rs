@@ -24,10 +24,11 @@ mod status;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef};
+use crate::base::sorted_map::SortedMap;
 use crate::config::index_map::IndexMap;
 use crate::config::{Model, SystemKind};
 use crate::io::HookAction;
@@ -42,7 +43,7 @@ pub(crate) use self::status::{MAX_LISTED_NAMES, abbreviated_list};
 #[derive(Debug, Default, Hash)]
 pub(crate) struct ExternalCopies {
     /// The external copies on this host, each with a description: `10.0.0.9/24 on eth0`.
-    present: BTreeMap<ItemId, String>,
+    present: SortedMap<ItemId, String>,
     /// Items that have had an external copy on this host since the daemon started.
     ever_present: BTreeSet<ItemId>,
     /// Items that may have an unreported external copy on another host. They need a probe first.

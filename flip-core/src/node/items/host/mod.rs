@@ -7,9 +7,10 @@ pub(super) mod announce_reports;
 pub(crate) mod host_items;
 mod own_address;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crate::base::id::{ItemId, ItemRef};
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::Model;
 use crate::config::index_map::IndexMap;
@@ -23,7 +24,7 @@ pub(crate) struct HostNetwork {
     /// Since when the host has lacked the address that this node uses to talk to its peers.
     own_address_lost_at: Option<Time>,
     /// The interfaces without ARP or NDP, on which items are not announced.
-    no_arp_links: BTreeMap<ItemRef, String>,
+    no_arp_links: SortedMap<ItemRef, String>,
 }
 
 impl HostNetwork {
@@ -32,7 +33,7 @@ impl HostNetwork {
     pub(super) fn reindex(&mut self, to: &IndexMap, old: &Model, new: &Model) -> bool {
         let Self { external_copies, own_address_lost_at: _, no_arp_links } = self;
         no_arp_links.retain(|at, _| do_driver_reports_still_apply(*at, to, old, new));
-        to.by_item(no_arp_links);
+        to.map_of_items(no_arp_links);
         external_copies.reindex(to, old, new)
     }
 

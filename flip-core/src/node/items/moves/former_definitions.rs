@@ -9,13 +9,14 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits::PER_ITEM_CLEANUP_DELAY;
 use crate::base::scale::pause_for;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::{IsolationPolicy, Model, ModelItem, ModelSystem, ReleaseMechanism};
 use crate::node::channel::ctx::NodeTimer;
@@ -33,7 +34,7 @@ const REPORT_DELAY: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(crate) struct FormerDefinitions {
     /// The removed and redefined `drop` items that may still run as they were defined.
-    stopping: BTreeMap<ItemId, FormerItem>,
+    stopping: SortedMap<ItemId, FormerItem>,
     /// The items that were added or changed since `stopping` was last empty.
     waiting: BTreeSet<ItemId>,
 }
@@ -97,7 +98,9 @@ impl FormerDefinitions {
         for id in changed {
             // An item that comes back under its name runs again, so its mere presence means
             // nothing.
-            self.stopping.entry(id).and_modify(|former| former.is_removed = false);
+            if let Some(former) = self.stopping.get_mut(&id) {
+                former.is_removed = false;
+            }
             self.waiting.insert(id);
         }
         self.withhold_leases(base);

@@ -9,11 +9,11 @@
 //! A holder that must release all its items (it is drained, inactive or leaving) does not wait, and
 //! neither does one whose successor runs an older release.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
@@ -41,7 +41,7 @@ pub(super) enum HandoverRequestStatus {
 #[derive(Debug, Default)]
 pub(crate) struct HandoverRequests {
     /// The ids of the items that each holder is asked to release.
-    by_holder: BTreeMap<usize, Vec<u64>>,
+    by_holder: SortedMap<usize, Vec<u64>>,
 }
 
 impl Items {

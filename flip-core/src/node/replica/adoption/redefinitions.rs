@@ -14,12 +14,13 @@
 //!
 //! That is only for addresses that may be on two servers for a moment: without a lease or `first`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef};
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::{IsolationPolicy, Model};
 use crate::interface::{HostInspection, HostProblem};
@@ -114,7 +115,7 @@ impl ReplicaManager {
         }
 
         let fatal = problems.into_iter().filter(|problem| problem.is_fatal);
-        let mut reasons: BTreeMap<_, _> = fatal.map(|problem| (problem.item, problem.reason)).collect();
+        let mut reasons: SortedMap<_, _> = fatal.map(|problem| (problem.item, problem.reason)).collect();
         let (broken, working): (BTreeSet<_>, BTreeSet<_>) =
             items.kept_outdated(base).partition(|at| reasons.contains_key(at));
 

@@ -2,12 +2,12 @@
 //! that another member serves. If it fails, the item goes back. But while a database refuses loads,
 //! the former holder cannot load it again either, and the item is *lost*.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::member_stage::MemberStage;
+use crate::base::sorted_map::SortedMap;
 use crate::catalog::balance::is_balanced_in_rounds;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -24,7 +24,7 @@ const SERVED_AFTER: Duration = Duration::from_secs(10);
 /// next writer.
 #[derive(Default)]
 pub(super) struct Trials {
-    by_item: BTreeMap<ItemId, Trial>,
+    by_item: SortedMap<ItemId, Trial>,
 }
 
 struct Trial {

@@ -7,7 +7,6 @@
 //! A new system with many items is not served until its *first round* has stored their homes, and
 //! `awaits_homes` is true for it until then.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::trials::Trials;
@@ -15,6 +14,7 @@ use crate::base::coverage::reached;
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::member_stage::MemberStage;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::catalog::balance::{BalanceSource, Pace, is_balanced_in_rounds};
 use crate::node::items::Items;
@@ -40,7 +40,7 @@ pub(super) struct NodeBalanceSource<'a> {
     pub(super) items: &'a Items,
     /// For each item whose home has become unavailable, that server, which gets the item back when
     /// it returns.
-    pub(super) former_homes: &'a BTreeMap<ItemId, ServerHash>,
+    pub(super) former_homes: &'a SortedMap<ItemId, ServerHash>,
     pub(super) trials: &'a Trials,
     /// The longest warm-up of any member.
     pub(super) warm_up: Option<Duration>,

@@ -12,12 +12,13 @@
 //! missing there. That requires the other catalog to be *complete*: known to contain every
 //! acknowledged edit.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::base::coverage::reached;
 use crate::base::id::ServerHash;
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::catalog::{Catalog, CatalogDigest, CatalogEntry, CatalogKey, FileLayer};
 use crate::node::channel::ctx::Ctx;
@@ -55,11 +56,11 @@ pub(in crate::node::replica) struct PullSchedule {
     /// The earliest time for the next one.
     next_start: Time,
     /// Servers to compare with, and when.
-    pub(super) scheduled: BTreeMap<ServerHash, Time>,
+    pub(super) scheduled: SortedMap<ServerHash, Time>,
     /// Servers whose last pull brought no new record, with the hashes of the records here and
     /// there. They are not pulled from again until a hash changes: a tombstone that only one side
     /// has purged remains a difference until both may purge it.
-    pub(super) fruitless: BTreeMap<ServerHash, (u64, u64)>,
+    pub(super) fruitless: SortedMap<ServerHash, (u64, u64)>,
     /// True if pulls fetch all records, because this catalog is stale and may have some that were
     /// removed.
     pub(super) needs_full_sync: bool,
@@ -67,7 +68,7 @@ pub(in crate::node::replica) struct PullSchedule {
     request_count: u64,
     /// For each server, an entry that it has and that cannot be merged here, because it is older
     /// than the floor.
-    pub(in crate::node::replica) unmergeable: BTreeMap<ServerHash, CatalogKey>,
+    pub(in crate::node::replica) unmergeable: SortedMap<ServerHash, CatalogKey>,
 }
 
 /// A request that waits for its answer.

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use crate::base::event::ItemState;
 use crate::base::id::{CheckRef, ItemRef};
 use crate::base::limits::MAX_CONCURRENT_CHECKS;
+use crate::base::sorted_map::SortedMap;
 use crate::config::checks::PassesOn;
 use crate::config::{Check, Model};
 use crate::interface::HostProblem;
@@ -22,7 +23,7 @@ use crate::node::replica::precheck::{RunningItems, Standing, addresses};
 #[derive(Default)]
 pub(super) struct Trial {
     /// The checks that are run, and what the failure of each one means for its items.
-    checks: BTreeMap<CheckRef, Vec<(ItemRef, FailureMeaning)>>,
+    checks: SortedMap<CheckRef, Vec<(ItemRef, FailureMeaning)>>,
     /// The items with a new check that only their holder can try.
     left_to_holder: BTreeSet<ItemRef>,
     pub(super) addresses: Vec<(ItemRef, IpAddr)>,

@@ -1,7 +1,6 @@
 //! The client of the join protocol in a running node. It sends the requests of each errand, and
 //! tells what has come of it.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use serde_json::{Map, Value};
 
 use crate::base::id::ShortId;
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::catalog::Catalog;
 use crate::interface::NodeOutput;
@@ -43,7 +43,7 @@ pub(super) enum Outcome {
 
 /// The errands, by the address that is asked.
 #[derive(Default)]
-pub(super) struct Errands(BTreeMap<SocketAddr, Attempt>);
+pub(super) struct Errands(SortedMap<SocketAddr, Attempt>);
 
 struct Attempt {
     errand: Errand,
@@ -125,7 +125,7 @@ impl Errands {
     }
 
     pub(super) fn repeat_due_requests(&mut self, cx: &mut Ctx) {
-        for (to, attempt) in &mut self.0 {
+        for (to, attempt) in self.0.iter_mut() {
             if attempt.retry_at.is_some_and(|at| at <= cx.now) {
                 attempt.send_request(cx, *to);
             }

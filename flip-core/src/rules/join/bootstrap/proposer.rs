@@ -18,7 +18,6 @@
 //! request asks for, and so tells the phase: round 0 is the query, a round without founders is
 //! *prepare*, and a round with founders (`accepted`) is *accept*.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use rand::{RngExt, seq::IndexedRandom};
@@ -26,6 +25,7 @@ use rand::{RngExt, seq::IndexedRandom};
 use super::{Bootstrap, BootstrapStep};
 use crate::base::hash::shuffle_key;
 use crate::base::quorum::majority;
+use crate::base::sorted_map::SortedMap;
 use crate::catalog::{Catalog, FileLayer};
 use crate::rules::voters::gate::{Tally, Warrant};
 use crate::wire::bootstrap::{Founder, SeedMessage, SeedVote};
@@ -33,7 +33,7 @@ use crate::wire::join::JoinDirection::{Answer, Question};
 use crate::wire::voters::ProposalNumber;
 
 /// The responses of the seeds that wait, by address.
-type Responses = BTreeMap<SocketAddr, SeedMessage>;
+type Responses = SortedMap<SocketAddr, SeedMessage>;
 
 impl<'a> Bootstrap<'a> {
     /// Begins a round with the present addresses of the seeds. Those of another address family do
@@ -120,7 +120,7 @@ impl<'a> Bootstrap<'a> {
 
     /// Returns why this server does not propose, given the seeds that have answered its query.
     fn why_not_to_propose(&self, waiting: &Responses) -> Option<String> {
-        let mut addr_by_id = BTreeMap::new();
+        let mut addr_by_id = SortedMap::new();
         for (addr, SeedMessage { digest, sender: Founder { id, .. }, .. }) in waiting {
             // The digest is a hash of the settings for bootstrapping, which all seeds must share.
             if *digest != self.own_state.digest {

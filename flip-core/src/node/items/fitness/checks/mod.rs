@@ -29,13 +29,14 @@ mod testing;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
 use crate::base::event::ItemState;
 use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::{CheckRef, ItemRef};
 use crate::base::limits;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::{Time, millis};
 use crate::config::ItemProperty;
 use crate::config::checks::PassesOn;
@@ -54,13 +55,13 @@ pub(crate) struct HealthChecks {
     /// By system, the checks of the whole system, as indices in `trackers`.
     systems: Vec<Range<usize>>,
     /// The checks of each item that has its own.
-    items: BTreeMap<ItemRef, Range<usize>>,
+    items: SortedMap<ItemRef, Range<usize>>,
     /// The items that an operator has paused. The checks of their system do not count for them.
     paused: BTreeSet<ItemRef>,
     /// The items for which a check has no result here, while another server passes all checks.
     outranked: BTreeSet<ItemRef>,
     /// The runs that have not ended, by id, each with the index of its check in `trackers`.
-    running: BTreeMap<u64, usize>,
+    running: SortedMap<u64, usize>,
     /// Checks that are due, but have to wait because too many run.
     waiting: VecDeque<usize>,
     /// The id of the next run.

@@ -11,11 +11,11 @@
 //!
 //! It also notices when several servers keep passing a check that only one may pass.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::ItemRef;
+use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::checks::PassesOn;
 use crate::config::index_map::IndexMap;
@@ -29,10 +29,10 @@ use crate::node::items::table::ItemTable;
 #[derive(Debug, Default)]
 pub(crate) struct PassHistory {
     /// The items whose checks have no `passes_on`.
-    patterns: BTreeMap<ItemRef, PassPattern>,
+    patterns: SortedMap<ItemRef, PassPattern>,
     /// The items whose role several servers claim, each with the time until which a moving role
     /// explains that.
-    shared_roles: BTreeMap<ItemRef, Time>,
+    shared_roles: SortedMap<ItemRef, Time>,
 }
 
 /// How many servers were seen to pass the checks of one item.
@@ -72,9 +72,9 @@ impl PassHistory {
             |at: ItemRef| to.item(at).is_some_and(|after| old.item_checks(at).eq(new.item_checks(after)));
 
         self.patterns.retain(|at, _| has_same_checks(*at));
-        to.by_item(&mut self.patterns);
+        to.map_of_items(&mut self.patterns);
         self.shared_roles.retain(|at, _| has_same_checks(*at));
-        to.by_item(&mut self.shared_roles);
+        to.map_of_items(&mut self.shared_roles);
     }
 }
 

@@ -119,20 +119,24 @@ impl Orchestrator {
     /// Checks a verdict that a machine has on a server of its config.
     pub(super) fn check_verdict(&mut self, at: usize, server: usize, generation: u64) {
         let Fleet { machines, now, .. } = &self.fleet;
-        let Some(id) =
-            machines[at].node.as_ref().and_then(|node| Some(&node.model().servers.get(server)?.id))
+        let Some(subject) = machines[at].node.as_ref().and_then(|node| node.model().servers.get(server))
         else {
             return;
         };
 
-        let is_subject = |machine: &Machine| {
-            machine.name == *id && machine.node.as_ref().is_some_and(|node| node.generation() == generation)
+        // After a forced quorum, the configs may differ for a moment. A server then gets no ping at
+        // its new address, or rightly ignores one from a stranger.
+        let answers = |machine: &Machine| {
+            machine.name == subject.id
+                && machine.node.as_ref().is_some_and(|node| node.generation() == generation)
+                && machine.addr == subject.addr
+                && machine.members().contains(&machines[at].name)
         };
         let is_undisturbed =
             self.replicas.iter().all(|at| now.since(machines[*at].node_since) > VERDICT_DELAY)
                 && now.since(self.service.last_cut) > VERDICT_DELAY;
-        if is_undisturbed && self.replicas.iter().map(|at| &machines[*at]).any(is_subject) {
-            let what = format!("{} takes {id} for down, which answers", self.name(at));
+        if is_undisturbed && self.replicas.iter().map(|at| &machines[*at]).any(answers) {
+            let what = format!("{} takes {} for down, which answers", self.name(at), subject.id);
             self.fleet.fail("late answer", what);
         }
     }

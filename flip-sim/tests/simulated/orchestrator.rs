@@ -203,6 +203,13 @@ fn seeds_with_all_kinds_that_have_failed_keep_all_promises() {
     }
 }
 
+/// Two voters lose each other while the third is dead, and a member without a vote reaches both.
+#[test]
+fn a_member_serves_what_two_voters_without_a_quorum_cannot() {
+    let outcome = OrchestratorCase::draw(9_101_790, &[]).run(false);
+    assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
+}
+
 /// The copy of a voter flaps beside its original, and is all that remains.
 #[test]
 fn a_member_that_has_flapped_is_ready_after_its_hold_down() {

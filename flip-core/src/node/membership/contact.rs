@@ -57,13 +57,15 @@ impl Membership {
     }
 
     /// Returns the number of other voters that are up and answer. It stops counting at a quorum.
-    pub(crate) fn reachable_voter_count(&self, cx: &Ctx) -> usize {
-        // If all servers probe each other, this node must have heard the voter itself. A report of
-        // another server that the voter is up is not enough.
-        let reachable = cx.other_voters().filter(|&voter| {
-            self.is_up_and_responsive(voter) && (!self.is_full_mesh(cx) || self.last_heard(voter).is_some())
-        });
-        reachable.take(cx.config.quorum).count()
+    fn reachable_voter_count(&self, cx: &Ctx) -> usize {
+        cx.other_voters().filter(|voter| self.is_in_contact_with(cx, *voter)).take(cx.config.quorum).count()
+    }
+
+    /// Returns whether a server is up and answers this node.
+    pub(crate) fn is_in_contact_with(&self, cx: &Ctx, server: usize) -> bool {
+        // If all servers probe each other, this node must have heard the server itself. A report of
+        // another one that it is up is not enough.
+        self.is_up_and_responsive(server) && (!self.is_full_mesh(cx) || self.last_heard(server).is_some())
     }
 
     /// Records and reports that this node has gained or lost its quorum.

@@ -4,9 +4,10 @@
 //! leases end. But only two of the four voters miss it, so it is not declared down, and its items
 //! would wait for it for as long as the cut lasts.
 //!
-//! So a server that has reached some voters but no quorum for one lease publishes that, and those
-//! voters pass it on. It then counts as unfit for leased items, and for all that it does not hold,
-//! until it has a quorum again. A server that reaches no voter at all is declared down.
+//! So a server that has reached some others but no quorum for one lease publishes that, and they
+//! pass it on. It then counts as unfit for leased items, and for all that it does not hold, until
+//! it has a quorum again. It need not reach a voter: if it votes itself, the other voters may be
+//! too few to declare it down.
 
 use crate::base::coverage::reached;
 use crate::base::event::ItemState;
@@ -22,7 +23,7 @@ pub(crate) const NO_QUORUM_FAULT: &str = "reaches no quorum of voters";
 /// This node's own time without a quorum.
 #[derive(Debug, Default)]
 pub(crate) struct PartialCut {
-    /// Since when it has reached some voters, but no quorum.
+    /// Since when it has reached some servers, but no quorum.
     since: Option<Time>,
 }
 
@@ -30,7 +31,7 @@ impl PartialCut {
     /// Publishes that this node lacks a quorum, or has one again, if that is due.
     pub(crate) fn update(&mut self, base: &mut LowerLayers) {
         let LowerLayers { cx, members, gossip, .. } = base;
-        let is_cut = !members.has_quorum && members.reachable_voter_count(cx) > 0;
+        let is_cut = !members.has_quorum && cx.others().any(|server| members.is_in_contact_with(cx, server));
         self.since = is_cut.then(|| self.since.unwrap_or(cx.now));
 
         if gossip.lacks_quorum(members, cx.config.me) {
@@ -123,6 +124,20 @@ mod tests {
 
         cluster.heal();
         cluster.run_until(|cluster| cluster.holders() == [0]);
+    }
+
+    /// c is dead, so a and b cannot declare each other down. Only d reaches a majority.
+    #[test]
+    fn a_server_without_a_vote_takes_over_from_two_voters_that_have_lost_each_other() {
+        let files = daemon_files("abcd", r#"{"name": "x", "isolated": "drop", "prefer": "a"}"#);
+        let files = files.iter().map(|file| file.replacen('{', r#"{"voters": ["a", "b", "c"], "#, 1));
+        let mut cluster = TestCluster::from_files(1, files.collect());
+        cluster.run_until(|cluster| cluster.holders() == [0]);
+        [0, 1, 3].into_iter().for_each(|other| cluster.cut_link(2, other));
+        cluster.run(10 * SECOND);
+
+        cluster.cut_link(0, 1);
+        cluster.run_until(|cluster| cluster.holders() == [3]);
     }
 
     #[test]

@@ -160,7 +160,9 @@ purpose() {
         */systemd) echo "systemd, to try the packages under it" ;;
         */ocf/*) echo "Pacemaker's resource agents, to run them" ;;
         python3) echo "Python, for the tools that compare the API and make packages" ;;
-        strip) echo "binutils, to take the symbols out of the packaged program" ;;
+        strip | *-strip) echo "binutils, to take the symbols out of the packaged program" ;;
+        qemu-*-static | */libc.so.6) echo "QEMU and glibc, to run the program of another architecture" ;;
+        dpkg-deb | rpmbuild | podman) echo "$1, to make a package or an image" ;;
         setpriv) echo "util-linux, to run PostgreSQL without rights" ;;
         *) echo "the command $1" ;;
     esac

@@ -41,7 +41,7 @@ fn make_package() -> Vec<u8> {
     let stripped = Command::new("strip").arg("-o").arg(&program).arg(flip()).status();
     assert!(stripped.is_ok_and(|status| status.success()), "strip");
     let mut command = Command::new(in_repository("scripts/package"));
-    command.arg("--program").arg(&program).arg("--output").arg(dir.path());
+    command.args(["--format", "deb", "--program"]).arg(&program).arg("--output").arg(dir.path());
     let out = command.env("DPKG_DEB_COMPRESSOR_TYPE", "none").output().unwrap();
     assert!(out.status.success(), "{}", text(&out));
     fs::read(dir.path().join(PACKAGE)).unwrap()

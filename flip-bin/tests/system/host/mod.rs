@@ -6,5 +6,6 @@ mod context;
 mod init;
 pub mod install;
 mod privileges;
+mod release;
 mod service;
 mod watchdog;

@@ -6,7 +6,7 @@
 //!
 //! ```toml
 //! [dependencies]
-//! flip-cluster = { git = "https://git.example.org/flip.git" }   # the URL that you cloned; imported as `flip`
+//! flip-cluster = { path = "../flip/flip-cluster" }   # in your checkout; imported as `flip`
 //! tokio = { version = "1", features = ["full"] }
 //! ```
 //!

@@ -1,5 +1,4 @@
-//! Runs the scripts of the README and of notify.md as they stand, with stand-ins for what they
-//! call.
+//! Runs the notify programs of the manual as they stand, with stand-ins for what they call.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -7,7 +6,6 @@ use std::path::Path;
 use std::process::Command;
 
 use super::read;
-use crate::support::flip;
 use crate::support::run::Run;
 
 /// Returns the blocks of a page that are in this language.
@@ -28,34 +26,6 @@ fn calls_of(command: &mut Command, dir: &Path) -> Vec<String> {
     fs::write(dir.join("calls"), "").unwrap();
     command.env("PATH", format!("{}:/usr/bin:/bin", dir.display())).run().ok();
     fs::read_to_string(dir.join("calls")).unwrap().lines().map(str::to_owned).collect()
-}
-
-#[test]
-fn the_lua_script_of_the_readme_starts_and_stops_its_unit() {
-    let temporary = tempfile::tempdir().unwrap();
-    let (dir, script) = (temporary.path(), &blocks("README.md", "lua")[0]);
-    let system =
-        r#""jobs": {"alive": "service", "down": "service", "isolated": "drop", "data": ["reports"]}"#;
-    let servers = r#""servers": {"a": {"ip": "127.0.0.1", "systems": ["jobs"]}}"#;
-    let config = format!(r#"{{"id": "a", {servers}, "cluster": {{"system": {{{system}}}}}}}"#);
-    fs::write(dir.join("cluster.json"), config).unwrap();
-    fs::create_dir(dir.join("scripts")).unwrap();
-    fs::write(dir.join("scripts/service.lua"), script).unwrap();
-    stand_in(dir, "logger");
-    stand_in(dir, "systemctl");
-    // The unit is active once this hook has started it.
-    let shows_state = "grep -qx start calls && echo ActiveState=active || echo ActiveState=inactive";
-    fs::write(dir.join("systemctl"), fs::read_to_string(dir.join("systemctl")).unwrap() + shows_state)
-        .unwrap();
-
-    let calls = |hook| {
-        let mut command = Command::new(flip());
-        command.current_dir(dir).args(["hook", "run", "--config", "cluster.json", "jobs", hook, "reports"]);
-        calls_of(&mut command, dir).join(" ")
-    };
-    let alive = calls("alive");
-    assert!(alive.contains(" start -- reports") && alive.ends_with("reports now runs on a"), "{alive}");
-    assert!(calls("down").contains(" stop -- reports"));
 }
 
 #[test]

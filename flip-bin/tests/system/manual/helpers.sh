@@ -289,6 +289,11 @@ in_terminals() {
     done
 }
 
+# in_root_terminal FOLDER: the same for one line, as root.
+in_root_terminal() {
+    systemd-run --quiet --working-directory "$1" sh -c "exec $(cat)"
+}
+
 starter_script() {
     local folder
     folder=$(mktemp -d)

@@ -100,6 +100,12 @@ fn live_a_year(seed: u64) -> Result<()> {
 
 #[test]
 #[ignore = "interop"]
+fn readme_from_nothing() -> Result<()> {
+    type_page("../README", Start::Nothing)
+}
+
+#[test]
+#[ignore = "interop"]
 fn start_from_nothing() -> Result<()> {
     type_page("start", Start::Nothing)
 }
@@ -210,6 +216,18 @@ fn upgrade_on_three() -> Result<()> {
 #[ignore = "long, because fewer people type it"]
 fn troubleshooting_on_three() -> Result<()> {
     type_page("troubleshooting", Start::Three)
+}
+
+#[test]
+#[ignore = "long, because fewer people type it"]
+fn voters_on_three() -> Result<()> {
+    type_page("voters", Start::Three)
+}
+
+#[test]
+#[ignore = "long, because fewer people type it"]
+fn merging_on_three() -> Result<()> {
+    type_page("merging", Start::Three)
 }
 
 #[test]

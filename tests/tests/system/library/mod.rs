@@ -2,6 +2,7 @@
 
 mod daemon;
 mod leader;
+mod readme;
 mod recovery;
 mod released;
 mod replacement;

@@ -98,13 +98,18 @@ impl Membership {
             self.view.get(server).since
         };
 
-        match self.records.get(server).flap_count(now) {
+        let record = self.records.get(server);
+        let end_as_of = |at: Time| match record.flap_count(at) {
             0 => since + cx.config.timing.start_delay,
             flaps => {
                 let wait = cx.config.timing.mature * 2u32.pow((flaps - 1).min(16));
                 since + wait.min(limits::MAX_HOLD_DOWN_PERIOD).max(cx.config.timing.start_delay)
             }
-        }
+        };
+
+        // A flap that expires shortens the hold-down, and nothing else would wake the node for that.
+        let expiries = record.flaps.values().map(|at| *at + limits::FLAP_WINDOW).filter(|at| *at > now);
+        expiries.map(|at| at.max(end_as_of(at))).fold(end_as_of(now), Time::min)
     }
 }
 
@@ -131,6 +136,20 @@ mod tests {
                 members.hold_down_end(cx, 2, cluster.now) > cluster.now
             })
         });
+    }
+
+    #[test]
+    fn a_hold_down_ends_when_its_flaps_expire() {
+        let mut cluster = TestCluster::new("abc", |config| config.timing.mature = MS(120_000));
+        cluster.run(MS(3_000));
+        let now = cluster.now;
+        let LowerLayers { cx, members, .. } = &mut cluster[0].parts.base;
+        members.note_flap(0, 1, now);
+
+        let expiry = now + limits::FLAP_WINDOW;
+        let returned = expiry - MS(20_000);
+        members.first_quorum_at = Some(returned);
+        assert_eq!(members.hold_down_end(cx, 0, returned), expiry);
     }
 
     /// The wait doubles with each verdict up to a limit, and ends after ten minutes. A node that

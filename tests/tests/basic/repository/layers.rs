@@ -50,7 +50,7 @@ const FOLDERS: [Folder; 10] = [
         package: "flip-core",
         path: &["base"],
         layers: &[
-            "coverage fitness hash limits secret shell text time",
+            "coverage fitness hash limits secret shell sorted_map text time",
             "id scale",
             "codec event member_stage quorum",
             "voter_set",

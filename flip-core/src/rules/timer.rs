@@ -6,24 +6,24 @@
 //! the heap is rebuilt.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeMap, BinaryHeap};
 
-use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
+use crate::config::index_map::rekey;
 
 /// A set of deadlines.
 #[derive(Debug)]
 pub struct Timers<K> {
     /// All deadlines, and some that have been moved or cancelled. The first one is always valid.
     by_time: BinaryHeap<Reverse<(Time, K)>>,
-    by_key: SortedMap<K, Time>,
+    by_key: BTreeMap<K, Time>,
     /// No deadline is earlier than this.
     now: Time,
 }
 
 impl<K: Ord> Default for Timers<K> {
     fn default() -> Self {
-        Self { by_time: BinaryHeap::new(), by_key: SortedMap::new(), now: Time::ZERO }
+        Self { by_time: BinaryHeap::new(), by_key: BTreeMap::new(), now: Time::ZERO }
     }
 }
 
@@ -88,7 +88,7 @@ impl<K: Ord + Copy> Timers<K> {
 
     /// Replaces all keys. Those without a new key are removed.
     pub fn rename(&mut self, name: impl Fn(K) -> Option<K>) {
-        self.by_key.rekey(name);
+        rekey(&mut self.by_key, name);
         self.rebuild_heap();
     }
 

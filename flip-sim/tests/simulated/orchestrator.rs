@@ -218,6 +218,15 @@ fn a_member_that_has_flapped_is_ready_after_its_hold_down() {
     assert!(outcome.excuses.iter().any(|excuse| excuse.contains("hold-down")), "{:?}", outcome.excuses);
 }
 
+/// It has flapped in a one-way cut, and restarts shortly before these flaps expire.
+#[test]
+fn a_member_is_ready_when_its_flaps_have_expired() {
+    for seed in [9_102_034, 9_102_277] {
+        let outcome = OrchestratorCase::draw(seed, &[]).run(false);
+        assert!(outcome.violations.is_empty(), "{seed}: {:?}", outcome.violations);
+    }
+}
+
 /// The verdict on a forgotten member hits the heir of its short id. Before the heir has heard of
 /// that, the member returns, and the short ids change again.
 #[test]

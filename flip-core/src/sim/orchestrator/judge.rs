@@ -176,8 +176,9 @@ impl Orchestrator {
 
             calm_seconds = 0;
             // A member that has flapped gets no item with which to prove itself. It has to be ready
-            // after its hold-down.
-            if second == REST_TIMEOUT_S && matches!(unkept[..], [("ready", _)]) && self.has_hold_down() {
+            // after its hold-down, and needs some seconds for that.
+            let is_late = (REST_TIMEOUT_S - REST_PERIOD_S..=REST_TIMEOUT_S).contains(&second);
+            if is_late && matches!(unkept[..], [("ready", _)]) && self.has_hold_down() {
                 self.fleet.excuses.insert("a member was not ready until the end of its hold-down");
                 timeout = timeout.max(second + MAX_HOLD_DOWN_PERIOD.as_secs() as u32);
             }

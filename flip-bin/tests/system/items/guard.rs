@@ -16,7 +16,7 @@ use crate::support::{TIMEOUT, flip, started};
 
 /// Gets the action and the server. A file such as `delay-down-a` has the seconds that it takes.
 const SERVICE: &str = r#"
-cd "$(dirname "$0")"
+cd "$(dirname "$0")" || exit
 if [ -e delay-$1-$2 ]; then sleep $(cat delay-$1-$2) & echo $! >sleeper; wait; fi
 case $1 in
     alive) touch up-$2 ;;

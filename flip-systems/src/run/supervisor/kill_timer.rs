@@ -43,7 +43,7 @@ impl KillTimer {
         if let Some(at) = at {
             // Zero would stop the timer.
             let nanos = at.as_nanos().max(1);
-            spec.it_value.tv_sec = (nanos / 1_000_000_000) as libc::time_t;
+            spec.it_value.tv_sec = (nanos / 1_000_000_000) as _;
             spec.it_value.tv_nsec = (nanos % 1_000_000_000) as _;
         }
 

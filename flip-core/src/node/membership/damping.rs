@@ -107,7 +107,7 @@ impl Membership {
             }
         };
 
-        // A flap that expires shortens the hold-down, and nothing else would wake the node for that.
+        // A flap that expires shortens the hold-down, and no other timer wakes the node for that.
         let expiries = record.flaps.values().map(|at| *at + limits::FLAP_WINDOW).filter(|at| *at > now);
         expiries.map(|at| at.max(end_as_of(at))).fold(end_as_of(now), Time::min)
     }

@@ -186,12 +186,14 @@ impl<'a, S: EligibilitySource> SystemRules<'a, S> {
         is_ready && !self.cluster.is_failing(server, at)
     }
 
-    /// Returns whether a server may get an item during its hold-down, because the config keeps the
-    /// item off all servers that are past theirs.
+    /// Returns whether a server may get an item during its hold-down, because no server that is
+    /// past its own can hold the item.
     fn is_hold_down_waived(&self, server: usize, at: ItemRef) -> bool {
         let item = self.config.item_at(at);
-        self.ready[server]
-            && !(0..self.ready.len()).any(|other| item.may_be_on(other) && self.is_past_hold_down(other, at))
+        let can_hold = |other| {
+            item.may_be_on(other) && self.is_past_hold_down(other, at) && !self.cluster.is_failing(other, at)
+        };
+        self.ready[server] && !(0..self.ready.len()).any(can_hold)
     }
 
     /// Returns whether a server's hold-down is no obstacle for an item. A hold-down keeps items

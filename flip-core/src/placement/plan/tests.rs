@@ -122,6 +122,20 @@ fn what_is_unclean_or_unfit_is_seen() {
     assert!(nobody.unheld.iter().any(|item| item.item == "0"), "{nobody:?}");
 }
 
+#[test]
+fn a_server_in_hold_down_gets_an_item_that_fails_on_all_others() {
+    let mut config = five();
+    config.systems[0].items[0].checks.clear();
+    let mut present = well(&config);
+    present.servers[4].mature = false;
+
+    for (failing, expected) in [(0..3, 3), (0..4, 4)] {
+        let condition = ItemCondition { failing: failing.collect(), ..ItemCondition::default() };
+        present.items.insert(config.systems[0].items[0].id, condition);
+        assert_eq!(place(&config, &present)[0][0][..], [expected]);
+    }
+}
+
 /// If any of five servers dies, exactly the items move that the plan named.
 #[test]
 #[ignore = "sim"]

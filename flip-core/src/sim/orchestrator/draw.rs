@@ -113,7 +113,7 @@ pub enum Disruption {
     SlowLinks,
     /// A replica is cut off from some of the others for minutes.
     PartialCut,
-    /// A replica's host is dead for longer than any timeout of flip.
+    /// A replica's host is dead for longer than any timeout of flip, and the others get an update.
     DeadHost,
 }
 
@@ -339,6 +339,12 @@ pub enum Step {
         to: Group,
         ms: u64,
     },
+    /// Before the host is repaired, the other replicas get a rolling update.
+    DeadHost {
+        at: usize,
+        away_ms: u64,
+        stop: Stop,
+    },
 }
 
 impl OrchestratorCase {
@@ -475,12 +481,7 @@ fn draw_step(kind: Disruption, rng: &mut StdRng) -> Option<Step> {
             ramp_ms: pick(rng, &[0, away_ms]),
         },
         Disruption::PartialCut => Step::CutLinks { at: any, to: some, ms: rng.random_range(40_000..120_000) },
-        Disruption::DeadHost => Step::Absence {
-            group: one,
-            stop: Stop::Kill,
-            away_ms: rng.random_range(600_000..700_000),
-            spread_ms: 0,
-        },
+        Disruption::DeadHost => Step::DeadHost { at: any, away_ms: rng.random_range(600_000..700_000), stop },
         // Such a case takes as long as ten others.
         Disruption::ManyReplicas if rng.random_ratio(1, 4) => Step::GrowLarge,
         Disruption::ManyReplicas | Disruption::NoRest => return None,

@@ -86,6 +86,9 @@ impl Orchestrator {
             Step::CutLinks { at, to, ms: span } => {
                 self.cut_links(self.select(Group::One(at))[0], &self.select(to), ms(span));
             }
+            Step::DeadHost { at, away_ms, stop } => {
+                self.update_beside_dead_host(self.select(Group::One(at))[0], ms(away_ms), stop);
+            }
             Step::GrowLarge => {
                 self.add_replicas(
                     (Scale::default().small_cluster + 2).saturating_sub(self.replicas.len()),
@@ -118,6 +121,20 @@ impl Orchestrator {
             }
             self.run_for(pause);
         }
+    }
+
+    fn update_beside_dead_host(&mut self, dead: usize, away: Duration, stop: Stop) {
+        self.stop(&[dead], Stop::Kill);
+        self.run_for(away);
+        self.edit_meanwhile(&self.replicas.clone());
+
+        // With fewer, the dead one may be needed for a quorum, or be the only one that serves.
+        let has_worker = self.replicas.iter().any(|at| role(&self.fleet.machines[*at]) == Role::Worker);
+        if self.replicas.len() >= 2 && has_worker {
+            self.update(self.replicas.clone(), stop, false, Duration::ZERO);
+            self.rest();
+        }
+        self.bring_back(vec![dead], Duration::ZERO);
     }
 
     /// Rolls out a release whose handlers all fail, as far as that goes, and rolls it back.

@@ -9,6 +9,8 @@ use super::judge::role;
 use crate::base::quorum::majority;
 use crate::base::time::Time;
 use crate::base::voter_set::Voter;
+use crate::embedded::item_names;
+use crate::sim::fleet::files::{LEADER, SYSTEM};
 use crate::sim::fleet::{Fleet, Machine, Role};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,7 +51,7 @@ impl Orchestrator {
             self.service.neglected_since.iter().filter(|(_, at)| now.since(**at) > SERVICE_TIMEOUT);
         let Some(item) = overdue.next().map(|(item, _)| item.clone()) else { return };
         self.service.neglected_since.clear();
-        if let Some(excuse) = self.excuse_of_outage() {
+        if let Some(excuse) = self.excuse_of_outage(&item) {
             self.fleet.excuses.insert(excuse);
         } else {
             self.note_why_unserved(&item);
@@ -97,7 +99,7 @@ impl Orchestrator {
     }
 
     /// Returns the fault without which some replica could serve, if there is one.
-    fn excuse_of_outage(&self) -> Option<&'static str> {
+    fn excuse_of_outage(&self, item: &str) -> Option<&'static str> {
         let machines = &self.fleet.machines;
         let has_bad_release = |at: usize| machines[at].program.as_ref().is_some_and(|it| it.behavior.fails);
         let mut good = self.replicas.iter().copied().filter(|at| !has_bad_release(*at));
@@ -111,9 +113,22 @@ impl Orchestrator {
             Some("an item was not served while a disk that it needed was full")
         } else if !good.any(|at| self.could_serve(at, is_findable)) {
             Some("an item was not served while most voters had new addresses, and DNS was empty")
+        } else if self.waits_for_full_disk(item) {
+            Some("R16 (a new item waited for a removed one, whose holder could not store the removal)")
         } else {
             None
         }
+    }
+
+    /// Returns whether a machine with a full disk lacks this item, and holds one that was removed.
+    fn waits_for_full_disk(&self, item: &str) -> bool {
+        let lacks = |machine: &Machine, item: &str| {
+            machine.node.as_ref().is_some_and(|node| !item_names(node.model(), SYSTEM).contains(item))
+        };
+        let is_removed = |held: &String| held != LEADER && self.members().all(|member| lacks(member, held));
+
+        let mut full = self.fleet.machines.iter().filter(|machine| machine.is_disk_full());
+        item != LEADER && full.any(|machine| lacks(machine, item) && machine.held.iter().any(is_removed))
     }
 
     /// Checks a verdict that a machine has on a server of its config.

@@ -71,6 +71,10 @@ fn all_files_have_checksums_and_need_no_more_than_the_glibc_of_rhel_8() -> Resul
             |word: &str| word.strip_prefix("GLIBC_2.")?.split('.').next()?.parse::<u32>().ok();
         let newest = needs.split_whitespace().filter_map(minor_version).max();
         assert!(newest <= Some(28), "{machine} needs glibc 2.{newest:?}");
+
+        let unstripped = release()?.join(format!("flip-{VERSION}-{machine}.unstripped"));
+        let sections = output_of(Command::new("readelf").arg("--sections").arg(unstripped))?;
+        assert!(sections.contains(".symtab"), "{machine} has no symbols:\n{sections}");
     }
     Ok(())
 }

@@ -176,6 +176,10 @@ fn three_containers_fail_over() -> Result<()> {
 fn the_program_for_arm64_votes_among_servers_of_amd64() -> Result<()> {
     let (lab, folder) = (Lab::new(SERVERS.len())?, Scratch::new()?);
     write_config(folder.path())?;
+    // qemu has a thread of its own, and flip drops its privileges only while it has no second one.
+    let config =
+        folder.read("cluster.json").replacen(r#""edition""#, r#""privileges": "keep", "edition""#, 1);
+    fs::write(folder.path().join("cluster.json"), config)?;
     let (amd64, arm64) = (unpack("x86_64", folder.path())?, unpack("aarch64", folder.path())?);
 
     let command_on = |at: usize| -> Result<Command> {
@@ -189,13 +193,13 @@ fn the_program_for_arm64_votes_among_servers_of_amd64() -> Result<()> {
     let flip_on = |at: usize, arguments: &[&str]| -> Result<Command> {
         let mut command = command_on(at)?;
         command.current_dir(folder.path()).args(arguments);
-        command.args(["--config", "cluster.json", "--id", SERVERS[at], "--state-dir", "state"]);
+        command.args(["--id", SERVERS[at], "--state-dir", "state"]);
         Ok(command)
     };
 
     let mut daemons: Vec<Process> = Vec::new();
     for (at, name) in SERVERS.into_iter().enumerate() {
-        let mut daemon = flip_on(at, &[])?;
+        let mut daemon = flip_on(at, &["--config", "cluster.json"])?;
         daemon.stdout(Stdio::null()).stderr(folder.log(name)?);
         daemons.push(lab.spawn(daemon)?);
     }

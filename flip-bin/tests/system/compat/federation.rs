@@ -10,7 +10,7 @@ use flip_tests::lab::vip;
 use flip_tests::probe::Holders;
 use flip_tests::sites::{HOSTS, LIMIT, SITES, Sites};
 use flip_tests::until::until_ok;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{flip, released};
 
@@ -70,7 +70,7 @@ fn move_to(sites: &Sites, site: usize) {
 #[ignore = "scripts/dev/compat runs it"]
 fn sites_agree_on_their_voters_after_an_upgrade_and_can_go_back() {
     let released = released();
-    let mut sites = Sites::start(&released, &[], &json!({})).unwrap();
+    let mut sites = Sites::start_released(&released).unwrap();
     sites.join().unwrap();
     let item = format!("{}/24", vip(GLOBAL));
     sites.flip(0, &["item", "add", "--global", "ip", &item]).unwrap();

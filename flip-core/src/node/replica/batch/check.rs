@@ -231,7 +231,7 @@ impl Replica {
         &mut self,
         change: &mut TentativeChange<'_>,
     ) -> Result<ComposedModel, String> {
-        let TentativeChange { start, staged, present, .. } = *change;
+        let TentativeChange { requests, start, staged, present, .. } = *change;
         let changes = &mut *change.changes;
 
         // Notes are no part of the config, so a batch that changes only notes can reuse the present
@@ -253,8 +253,7 @@ impl Replica {
         let mut composed = composed.map_err(|invalid| invalid.to_string())?;
 
         // A name that matches nothing is an error in an edit, but only a warning in a config file.
-        if staged.file.is_none()
-            && staged.merged.is_none()
+        if !requests.iter().any(|request| request.change.is_file())
             && let Some(dangling) =
                 self.new_warnings(changes, start, &composed).find(|warning| warning.is_dangling)
         {

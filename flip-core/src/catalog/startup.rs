@@ -168,15 +168,21 @@ fn replace_file_layer(
     // A file without `voters` must not give a vote to servers that had none. This call and the one
     // below edit `catalog` directly, so `changes` needs no commit.
     changes.preserve_voters(catalog, &snapshot, stamp);
-    if let Ok(config) = compose::config(catalog, local) {
-        return Ok(config);
-    }
+    let mut config = compose::config(catalog, local);
 
     // The file may have removed servers or systems that edits still name. A reload always removes
     // such references, and says so. At a start no operator would see that, so they are removed only
     // if the config is invalid with them.
-    changes.remove_dangling_references(catalog, snapshot.servers(), changes.len(), stamp);
-    compose::config(catalog, local)
+    if config.is_err() {
+        changes.remove_dangling_references(catalog, snapshot.servers(), changes.len(), stamp);
+        config = compose::config(catalog, local);
+    }
+
+    // Otherwise the next edit would get the same stamp, and could lose against these.
+    if !changes.is_empty() {
+        catalog.advance_clock(stamp);
+    }
+    config
 }
 
 /// Returns the config of an invalid catalog with the edits that do fit, so that a bad one does not
@@ -337,6 +343,21 @@ mod tests {
             assert_eq!(composed(&state.catalog), expected);
             assert_eq!(composed(&Catalog::new(file("10.0.0.9"))).to_string(), "10.0.0.9:2200");
         }
+    }
+
+    #[test]
+    fn an_edit_is_later_than_what_the_start_has_written() {
+        let file = |version, servers: &str| {
+            let text = format!(r#"{{"servers": {{"a": {{"ip": "10.0.0.1"}}{servers}}}}}"#);
+            FileLayer::new(version, &serde_json::from_str(&text).expect("JSON")).expect("a file")
+        };
+        let local = LocalSettings::alone("a", ClusterKey([1; 32]));
+        let (stored, grown) = (Catalog::new(file(1, "")), file(2, r#", "b": {"ip": "10.0.0.2"}"#));
+
+        let catalog = load_at_start(&grown, &local, Some(stored)).expect("a config").catalog;
+
+        let written = catalog.records().map(|(_, record)| record.stamp).max().expect("the list of voters");
+        assert!(catalog.next_stamp(written.writer) > written);
     }
 
     #[test]

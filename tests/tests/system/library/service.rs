@@ -157,7 +157,7 @@ fn among_ten_pods_a_good_release_moves_each_shard_once_and_a_bad_one_stops() {
 
         let bad = 2 * PODS;
         until("the shares are even", Duration::from_secs(60), String::new, || {
-            let loads: Vec<_> = (PODS..bad).map(|n| count_leases(&processes, n)).collect();
+            let loads: Vec<_> = (PODS..bad).map(|n| read_metric(&processes, n, "flip_leases_held")).collect();
             loads.iter().sum::<usize>() == SHARDS
                 && loads.iter().all(|load| (SHARDS / PODS..=SHARDS.div_ceil(PODS)).contains(load))
                 && count_moves(&processes, bad) >= moves_before + SHARDS
@@ -170,7 +170,7 @@ fn among_ten_pods_a_good_release_moves_each_shard_once_and_a_bad_one_stops() {
         start(&mut processes, bad, &Vec::from_iter(PODS..=bad), "never");
         until("it has tried three shards", Duration::from_secs(60), String::new, || {
             assert!(processes.lab.enter(HOST, || send(bad, "GET", "/ready", "")).unwrap().is_err());
-            processes.scratch.read(&format!("{bad}.log")).matches("has failed: invalid digit").count() >= 3
+            read_metric(&processes, bad, r#"flip_hook_failures_total{system="carts",action="alive"}"#) >= 3
         });
         let (bad_sent, bad_failed) = counts();
 
@@ -181,11 +181,11 @@ fn among_ten_pods_a_good_release_moves_each_shard_once_and_a_bad_one_stops() {
     });
 }
 
-/// Returns how many leases a member holds; zero if it has not joined.
-fn count_leases(processes: &Processes, member: usize) -> usize {
+/// Returns the value of a member's metric; zero if it has not joined.
+fn read_metric(processes: &Processes, member: usize, series: &str) -> usize {
     let metrics =
         processes.lab.enter(HOST, || send(member, "GET", "/metrics", "")).unwrap().unwrap_or_default();
-    let sample = metrics.lines().find_map(|line| line.strip_prefix("flip_leases_held "));
+    let sample = metrics.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
     sample.map_or(0, |count| count.parse().unwrap())
 }
 
@@ -224,7 +224,9 @@ fn a_second_signal_does_not_wait_for_the_handlers() {
     let mut processes = Processes::new().unwrap();
     start(&mut processes, 0, &[0], SECRETS[0], Duration::from_secs(3600));
     let log = || processes.scratch.read("0.log");
-    until("the shards are loading", Duration::from_secs(60), log, || count_leases(&processes, 0) > 0);
+    until("the shards are loading", Duration::from_secs(60), log, || {
+        read_metric(&processes, 0, "flip_leases_held") > 0
+    });
 
     // The member takes the first signals for one.
     until("it has ended", Duration::from_secs(60), log, || {

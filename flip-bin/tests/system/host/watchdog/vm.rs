@@ -19,7 +19,8 @@ use crate::support::{flip, in_repository};
 const KERNEL: &str = "FLIP_VM_KERNEL";
 const PANIC: &str = "echo c >/proc/sysrq-trigger";
 
-/// Moves the host's cable to a virtual machine. That ends at its first reset.
+/// Moves the host's cable to a virtual machine. That ends at its first reset. On a busy host, the
+/// kernel's check of its timer would fail, and stop the boot.
 const BOOT: &str = r#"set -e
 ip address flush dev eth0
 ip link add br0 up type bridge
@@ -28,7 +29,7 @@ for link in eth0 tap0; do ip link set $link up master br0; done
 exec qemu-system-x86_64 -accel tcg -m 768 -nographic -nodefaults -no-reboot -serial stdio \
     -netdev tap,id=lan,ifname=tap0,script=no,downscript=no -device e1000,netdev=lan,romfile= \
     -device i6300esb -action "watchdog=$0" \
-    -kernel "$1"/boot/vmlinuz-* -initrd "$2" -append 'console=ttyS0 quiet panic=0'"#;
+    -kernel "$1"/boot/vmlinuz-* -initrd "$2" -append 'console=ttyS0 quiet panic=0 no_timer_check'"#;
 
 fn write_initramfs(site: &Site, kernel: &Path, path: &Path) -> Result<()> {
     let root = tempfile::tempdir()?;

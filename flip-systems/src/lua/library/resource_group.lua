@@ -55,9 +55,10 @@ local function kind_of(spec: any): any
 end
 
 local function check_keys(spec: Settings, kind: any)
+  local keys: { string } = kind.keys
   for key in spec do
-    if not kind.takes_any_key and key ~= "name" and not table.find(kind.keys, key) then
-      error(`unknown key \`{key}\`; expected {table.concat(kind.keys, ", ")}, name`, 0)
+    if not kind.takes_any_key and key ~= "name" and not table.find(keys, key) then
+      error(`unknown key \`{key}\`; expected {table.concat(keys, ", ")}, name`, 0)
     end
   end
   if spec.name ~= nil and (type(spec.name) ~= "string" or not string.match(spec.name, "^[^%s%c]+$")) then
@@ -303,7 +304,8 @@ local function definitions_of(item: string, specs: { any }, config: Settings, is
     if spec then
       name = if is_taken[name] then `{name}-{at}` else name
       is_taken[name] = true
-      table.insert(definitions, { spec = spec, id = spec.id or `{item}-{at}`, name = name })
+      local definition: Definition = { spec = spec, id = spec.id or `{item}-{at}`, name = name }
+      table.insert(definitions, definition)
     end
   end
   return definitions
@@ -327,7 +329,7 @@ local function script(keys: { string }, single: (name: string, config: Settings)
 
     specs = table.clone(specs)
     if config.ip then
-      table.insert(specs, { ip = config.ip })
+      table.insert(specs, { ip = config.ip } :: Settings)
     end
 
     local function new_resource(definition: Definition): Resource
@@ -375,7 +377,8 @@ local function script(keys: { string }, single: (name: string, config: Settings)
       end
 
       -- Released configs of the other variants may do this, on servers that their items do not share.
-      for _, resource in if is_services then group.resources else {} do
+      local resources: { Resource } = if is_services then group.resources else {}
+      for _, resource in resources do
         local unit = resource.definition.spec.unit
         unit = if unit and not resource.definition.spec.script then (string.gsub(unit, "%.service$", "")) else nil
         if unit and item_of_unit[unit] then

@@ -25,6 +25,11 @@ const MERGE_TIMEOUT: Duration = Duration::from_secs(10);
 const REST_TIMEOUT_S: u32 = 120;
 /// For how many seconds in a row it must be at rest.
 const REST_PERIOD_S: u32 = 3;
+/// The second of a rest by which every hold-down has ended.
+const MAX_HOLD_DOWN_END_S: u32 = REST_TIMEOUT_S + MAX_HOLD_DOWN_PERIOD.as_secs() as u32;
+/// How many seconds a cluster may take to come to rest after a hold-down. The member warms up one
+/// item, passes its probation, and warms up the others.
+const READY_TIMEOUT_S: u32 = 15;
 /// Every so many seconds, an operator reads the hints of a cluster that is not at rest.
 const HINT_INTERVAL_S: u32 = 30;
 
@@ -176,11 +181,11 @@ impl Orchestrator {
 
             calm_seconds = 0;
             // A member that has flapped gets no item with which to prove itself. It has to be ready
-            // after its hold-down, and needs some seconds for that.
-            let is_late = (REST_TIMEOUT_S - REST_PERIOD_S..=REST_TIMEOUT_S).contains(&second);
-            if is_late && matches!(unkept[..], [("ready", _)]) && self.has_hold_down() {
+            // soon after its hold-down.
+            let ready_by = second.min(MAX_HOLD_DOWN_END_S) + READY_TIMEOUT_S;
+            if ready_by > timeout && matches!(unkept[..], [("ready", _)]) && self.has_hold_down() {
                 self.fleet.excuses.insert("a member was not ready until the end of its hold-down");
-                timeout = timeout.max(second + MAX_HOLD_DOWN_PERIOD.as_secs() as u32);
+                timeout = ready_by;
             }
             if second >= timeout {
                 if let Some(item) = self.unserved_item().map(str::to_owned) {

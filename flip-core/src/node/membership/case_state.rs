@@ -23,6 +23,8 @@ use crate::rules::loss::MAX_CONSECUTIVE_LOSSES;
 pub(crate) struct Case {
     pub(crate) cause: CaseCause,
     pub(crate) opened: Time,
+    /// True if another voter had cast its Down ballot before this case opened.
+    pub(super) follows_ballot: bool,
     pub(super) window: CaseWindow,
     /// Round-robin index of the next voter that gets a contact ping.
     pub(super) next_contact: usize,
@@ -54,10 +56,11 @@ pub(super) struct CaseWindow {
 
 impl Case {
     /// Creates a case whose first window begins now.
-    pub(super) fn new(cause: CaseCause, now: Time) -> Self {
+    pub(super) fn new(cause: CaseCause, follows_ballot: bool, now: Time) -> Self {
         Self {
             cause,
             opened: now,
+            follows_ballot,
             window: CaseWindow { start: now, ..CaseWindow::default() },
             next_contact: 0,
             silent_windows: 0,
@@ -73,6 +76,7 @@ impl Case {
         let Self {
             cause: _,
             opened: _,
+            follows_ballot: _,
             window: CaseWindow { start: _, pings_sent: _, contact_sent: _, contact_answers: _, contacts },
             next_contact: _,
             silent_windows: _,

@@ -65,7 +65,8 @@ impl Membership {
             return;
         }
 
-        self.cases.insert(server, Case::new(cause, cx.now));
+        let follows_ballot = !self.down_ballots(cx, server, cx.now).is_empty();
+        self.cases.insert(server, Case::new(cause, follows_ballot, cx.now));
         cx.event(Event::CaseOpened { server, cause });
         // If too many voters are silent now, the cluster may have removed this server. This call
         // asks the voters about that.
@@ -126,9 +127,10 @@ impl Membership {
         }
 
         // That server has asked after a quarter of `ping_timeout`, and its pong may still come. A
-        // Down ballot shows that it has not. One more ping makes up for the rounding.
+        // new Down ballot shows that it has not. An older one shows nothing: a voter whose link to
+        // the subject is cut repeats it all the time. One more ping makes up for the rounding.
         let timing = &cx.config.timing;
-        let is_confirmed = self.is_near_verdict(cx, server, cx.now);
+        let is_confirmed = !case.follows_ballot && self.is_near_verdict(cx, server, cx.now);
         let rest_of_timeout =
             if is_confirmed { Duration::ZERO } else { timing.open_after() + timing.case_ping_interval() };
         rest_of_timeout + self.expected_round_trip(cx, server)

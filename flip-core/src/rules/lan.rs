@@ -307,9 +307,11 @@ impl LanWatch {
         }
 
         // The rounds that decide are too few to rule out loss that has only just begun. The others'
-        // probes of this server add to them, without spending its budget of ARP packets.
+        // probes of this server add to them, without spending its budget of ARP packets. They can
+        // only show that the link works, so they begin a round before the indirect probe.
+        let is_suspect = self.silent_rounds == SILENT_ROUNDS - 1;
         let is_deciding = self.reached_by_peer.as_ref().is_some_and(|it| it.silent_rounds < CUT_OFF_ROUNDS);
-        if is_deciding || !targets.is_empty() {
+        if is_suspect || is_deciding || !targets.is_empty() {
             targets.extend(own.filter(|own| !own.is_unspecified()));
         }
         targets

@@ -19,6 +19,8 @@ struct Lan {
     has_peers_on_link: bool,
     /// The other servers get an answer if they probe this server's own address.
     is_reached_by_peers: bool,
+    /// How often they were asked to do that.
+    probes_by_peers: usize,
     /// Another server sees the items.
     seen: bool,
     asked: Vec<(Time, LanProbe)>,
@@ -64,6 +66,7 @@ impl Lan {
             elsewhere: |hosts| hosts.first().copied(),
             has_peers_on_link: false,
             is_reached_by_peers: false,
+            probes_by_peers: 0,
             seen: false,
             asked: Vec::new(),
         }
@@ -105,8 +108,11 @@ impl Lan {
             Some(host) => self.watch.seen_elsewhere(host),
             None => {}
         }
-        if self.is_reached_by_peers && self.own.is_some_and(|own| work.look_for.contains(&own)) {
-            self.watch.reached_on_link();
+        if self.own.is_some_and(|own| work.look_for.contains(&own)) {
+            self.probes_by_peers += 1;
+            if self.is_reached_by_peers {
+                self.watch.reached_on_link();
+            }
         }
         if let Some(item) = work.confirm.filter(|_| self.seen) {
             self.watch.seen(item);
@@ -146,6 +152,14 @@ fn a_peer_that_reaches_this_server_refutes_the_death_of_its_link() {
     let mut lan = Lan::new(|(_, _, at)| !(60_000..80_000).contains(&at));
     lan.is_reached_by_peers = true;
     assert_eq!(lan.run(100), None);
+}
+
+#[test]
+fn peers_probe_this_server_in_three_rounds_before_it_is_cut_off() {
+    let mut lan = Lan::new(|(_, _, at)| at < 60_000);
+
+    assert_eq!(lan.run(100).map(|(problem, _)| problem), Some(Problem::CutOff));
+    assert_eq!(lan.probes_by_peers, 3);
 }
 
 #[test]

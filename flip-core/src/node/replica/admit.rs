@@ -132,7 +132,7 @@ impl Replica {
         }
         older_members::check_readable(base, &self.catalog, change, scripts)?;
 
-        if requests.iter().any(|request| request.change.is_file()) {
+        if change.is_file() {
             validation::check_scripts_present(present, wanted)?;
         } else if requests.iter().any(|request| matches!(request.change, RequestedChange::Edits(_))) {
             self.check_privileges(present, wanted)?;
@@ -199,6 +199,10 @@ impl Replica {
 }
 
 impl TentativeChange<'_> {
+    pub(super) fn is_file(&self) -> bool {
+        self.requests.iter().any(|request| request.change.is_file())
+    }
+
     /// Returns the servers, systems, items and cluster settings that the requests have touched.
     pub(super) fn keys(&self) -> impl Iterator<Item = &CatalogKey> {
         self.changes.keys().skip(self.start).filter(|key| is_part_of_file(key))

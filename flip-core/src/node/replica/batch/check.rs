@@ -231,7 +231,8 @@ impl Replica {
         &mut self,
         change: &mut TentativeChange<'_>,
     ) -> Result<ComposedModel, String> {
-        let TentativeChange { requests, start, staged, present, .. } = *change;
+        let TentativeChange { start, staged, present, .. } = *change;
+        let is_file = change.is_file();
         let changes = &mut *change.changes;
 
         // Notes are no part of the config, so a batch that changes only notes can reuse the present
@@ -253,7 +254,7 @@ impl Replica {
         let mut composed = composed.map_err(|invalid| invalid.to_string())?;
 
         // A name that matches nothing is an error in an edit, but only a warning in a config file.
-        if !requests.iter().any(|request| request.change.is_file())
+        if !is_file
             && let Some(dangling) =
                 self.new_warnings(changes, start, &composed).find(|warning| warning.is_dangling)
         {

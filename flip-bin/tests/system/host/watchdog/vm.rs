@@ -19,8 +19,8 @@ use crate::support::{flip, in_repository};
 const KERNEL: &str = "FLIP_VM_KERNEL";
 const PANIC: &str = "echo c >/proc/sysrq-trigger";
 
-/// Moves the host's cable to a virtual machine. That ends at its first reset. On a busy host, the
-/// kernel's check of its timer would fail, and stop the boot.
+/// Moves the host's cable to a virtual machine. That ends at its first reset. Without
+/// `no_timer_check`, the kernel would not boot on a busy host.
 const BOOT: &str = r#"set -e
 ip address flush dev eth0
 ip link add br0 up type bridge

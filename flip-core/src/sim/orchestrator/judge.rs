@@ -27,9 +27,9 @@ const REST_TIMEOUT_S: u32 = 120;
 const REST_PERIOD_S: u32 = 3;
 /// The second of a rest by which every hold-down has ended.
 const MAX_HOLD_DOWN_END_S: u32 = REST_TIMEOUT_S + MAX_HOLD_DOWN_PERIOD.as_secs() as u32;
-/// How many seconds a cluster may take to come to rest after a hold-down. The member warms up one
-/// item, passes its probation, and warms up the others.
-const READY_TIMEOUT_S: u32 = 15;
+/// How many seconds a cluster may take to come to rest after a hold-down. The balancer may wait
+/// for 15 s, and then come the member's warm-ups and its probation.
+const READY_TIMEOUT_S: u32 = 30;
 /// Every so many seconds, an operator reads the hints of a cluster that is not at rest.
 const HINT_INTERVAL_S: u32 = 30;
 

@@ -68,7 +68,8 @@ fn cases_that_once_failed_keep_all_promises() {
     // A refusal just before a quarantine ends; a former voter that returns without its disk.
     // A lost request for the state; a forgotten founder that a file brings back.
     // A request to join that arrives after a removal; the removal of the last server with a disk.
-    for seed in [2_022_088, 2_044_683, 4_017_368, 4_036_278, 1373, 6_043_018] {
+    // The same, but a server without its disk remains.
+    for seed in [2_022_088, 2_044_683, 4_017_368, 4_036_278, 1373, 6_043_018, 3_536_890_957] {
         assert_eq!(failure(&ChurnCase::draw(seed)), None, "{seed}");
     }
 }

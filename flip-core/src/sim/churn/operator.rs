@@ -214,10 +214,11 @@ impl ChurnWorld {
     /// Returns where an operator types an edit: on `at`, unless that member has lost its disk and
     /// says to ask another one.
     fn editor(&self, at: usize) -> usize {
-        let is_complete = |at: &usize| {
-            self.fleet.machines[*at].node.as_ref().and_then(Node::catalog).is_some_and(Catalog::is_complete)
-        };
-        std::iter::once(at).chain(self.members()).find(is_complete).unwrap_or(at)
+        std::iter::once(at).chain(self.members()).find(|at| self.has_complete_catalog(*at)).unwrap_or(at)
+    }
+
+    fn has_complete_catalog(&self, at: usize) -> bool {
+        self.fleet.machines[at].node.as_ref().and_then(Node::catalog).is_some_and(Catalog::is_complete)
     }
 
     /// Removes servers again that have stopped for a removal which P9 does not keep: a file of a
@@ -233,7 +234,10 @@ impl ChurnWorld {
             let is_lost =
                 self.judge.has_only_unacknowledged_removal(&id) || self.judge.late_joiners.contains(&id);
             if self.fleet.machines[gone].is_gone && named.contains(&id) && (is_overruled || is_lost) {
-                self.edit(at, Edit::RemoveServer { id: id.clone() }, false, Request::Remove(id));
+                // If no member has the config any more, the refusal asks for `--force`.
+                let force = !self.has_complete_catalog(at);
+                self.judge.is_forced |= force;
+                self.edit(at, Edit::RemoveServer { id: id.clone() }, force, Request::Remove(id));
             }
         }
     }

@@ -117,6 +117,7 @@ impl SimWorld {
                     && !alone
                     && acked.key == key
                     && acked.at <= since
+                    && acked.record.value != record.value
                     && acked.record.beats(&record, key.hash())
             });
             if let Some(before) = before.filter(|_| ever < quorum::majority(voters.len())) {

@@ -10,7 +10,7 @@ use crate::base::time::Time;
 use crate::config::{IsolationPolicy, ReleaseMechanism};
 
 /// The time from the daemon's death until the guard's `down` has ended.
-const RELEASE_DELAY: Duration = Duration::from_millis(5);
+pub(super) const RELEASE_DELAY: Duration = Duration::from_millis(5);
 
 impl SimWorld {
     /// Returns the items that a host's guard has a record of.

@@ -233,8 +233,10 @@ impl SimWorld {
             self.excuse(index, if bad { span.max(latest.since(now)) } else { span }, "X2");
         } else if !runs {
             super::reached!("world: resumed from suspend with the daemon stopped or dead");
-            // Exception X3: no daemon runs that could compare the clocks.
-            self.excuse(index, latest.since(now) + Duration::from_millis(1), "X3");
+            // Exception X3: no daemon runs that could compare the clocks. The kernel ends the
+            // addresses, and the guard the other items.
+            let span = latest.since(now).max(super::guard::RELEASE_DELAY);
+            self.excuse(index, span + Duration::from_millis(1), "X3");
         }
         for item in 0..self.things.len() {
             self.changed(index, item);

@@ -98,6 +98,8 @@ impl Admin {
             self.fleet.start(absent);
         }
         self.await_health();
+        // The correction is answered before its hooks have run, and they are not the next typo's.
+        self.run(Duration::from_secs(1));
     }
 
     fn draw_typo(&mut self) -> Typo {

@@ -118,15 +118,17 @@ impl Mode for ServicesRun {
 
     fn excuse(&self, at: usize, foul: &Foul) -> Option<&'static str> {
         let item = foul.item.as_deref().filter(|_| foul.kind == FoulKind::SecondHolder)?;
-        let configured = self.items(at);
 
         // Each of the other users of the disk needs an excuse of its own.
         let mut excuse = None;
         for (other, held) in self.fleet.rivals(at, item) {
             let stops = &self.fleet.machines[other].stops;
             let is_unfenced = !stops.is_armed_for(held) || self.has_no_fence(at, held);
+            // A server that has just started may not know the second item yet.
+            let is_shared_by_config =
+                self.has_item(at, held) || (self.has_item(other, held) && self.has_item(other, item));
 
-            if held != item && configured.iter().any(|(name, _)| name == held) {
+            if held != item && is_shared_by_config {
                 // Two admins have given one item two new names, one of them without a quorum.
                 excuse = Some("the config gives the disk to two items");
             } else if stops.overdue.contains(held) && is_unfenced {
@@ -243,6 +245,10 @@ impl ServicesRun {
         let systems = self.fleet.machines[at].node.iter().flat_map(|node| node.model().systems.iter());
         let items = systems.flat_map(|system| system.items.iter()).filter(|item| !item.retired);
         items.filter_map(|item| Some((item.name.clone(), item.own.as_ref()?.get("disk")?.clone()))).collect()
+    }
+
+    fn has_item(&self, at: usize, name: &str) -> bool {
+        self.items(at).iter().any(|(item, _)| item == name)
     }
 
     /// A holder may have armed its watchdog for an edit that no other server has heard of.

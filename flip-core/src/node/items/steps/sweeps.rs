@@ -25,7 +25,11 @@ impl Items {
 
         is_idle
             && match (item.state, demand) {
-                (ItemState::Standby, ItemDemand::Elsewhere) => !self.assignment.is_stranded(base, at),
+                (ItemState::Standby, ItemDemand::Elsewhere) => {
+                    // Without a quorum another placement may count. This one is back with the quorum.
+                    !self.assignment.holders(at).contains(&base.cx.config.me)
+                        && !self.assignment.is_stranded(base, at)
+                }
                 (ItemState::Active, ItemDemand::Here) => {
                     // A service that outlasts a verdict is here without being assigned.
                     self.assignment.is_assigned_here(base, at)

@@ -105,18 +105,21 @@ impl Ctx {
         }
     }
 
+    /// Sends a challenge to `addr`, unless the server got one a moment ago.
+    fn challenge_at(&mut self, addr: SocketAddr, header: &PacketHeader, hello: Option<Hello>) {
+        let has_proof = hello.is_some_and(|hello| hello.challenge != Hello::NONE);
+        if self.channel.sessions.pass_challenge_rate_limit(header.server, has_proof, self.now) {
+            self.send_challenge(addr, header, hello);
+        }
+    }
+
     /// Asks the daemon at `addr` to prove its session. If its `hello` has a challenge, the same
     /// message proves this node's session.
-    fn challenge_at(&mut self, addr: SocketAddr, header: &PacketHeader, hello: Option<Hello>) {
-        let server = header.server;
-        let proof = hello.map_or(Hello::NONE, |hello| hello.challenge);
-        if !self.channel.sessions.pass_challenge_rate_limit(server, proof != Hello::NONE, self.now) {
-            return;
-        }
-
+    fn send_challenge(&mut self, addr: SocketAddr, header: &PacketHeader, hello: Option<Hello>) {
         // An earlier session of the sender may have proven itself, but not this one.
         let random = self.rng.random();
-        let challenge = self.channel.sessions.challenge(server, random, self.now);
+        let challenge = self.channel.sessions.challenge(header.server, random, self.now);
+        let proof = hello.map_or(Hello::NONE, |hello| hello.challenge);
         let hello = Hello { challenge, proof, wire: self.channel.seals.newest() };
         self.reply_now(addr, &Message::Hello(hello), header);
     }
@@ -167,7 +170,9 @@ impl Ctx {
         if may_have_moved && !is_duplicate && at != self.addr_of(server) {
             reached!("address: a server changed its address");
             self.channel.sessions.begin_relocation(header, at);
-            self.challenge_at(at, header, hello);
+            // Step 1 has its own rate limit. The other one may be used up all the time: a daemon
+            // that gets no answers also pings by TCP, and is then challenged at its old address.
+            self.send_challenge(at, header, hello);
             return FollowUp::None;
         }
 

@@ -69,6 +69,9 @@ const LOSSY_CUT_OFF_ROUNDS: u32 = 16;
 const LOSS_FREE_ROUNDS: u32 = 30;
 /// Number of neighbours per round while none is known to answer.
 const NEIGHBOURS_PER_ROUND: usize = 2;
+/// The same for the rounds of a long silence. They are six times as long, so this costs no more
+/// packets, and a repaired link is not found late because some neighbours are off.
+const NEIGHBOURS_PER_SLOW_ROUND: usize = 8;
 /// Number of neighbours in one indirect probe.
 const MAX_INDIRECT_TARGETS: usize = 8;
 
@@ -335,8 +338,9 @@ impl LanWatch {
         let first = seen.or(self.last_responder.map(|(known, _)| known));
         let mut chosen: Vec<_> = first.into_iter().collect();
 
+        let wanted = if self.has_slow_rounds() { NEIGHBOURS_PER_SLOW_ROUND } else { NEIGHBOURS_PER_ROUND };
         for _ in 0..all.len() {
-            if chosen.len() >= NEIGHBOURS_PER_ROUND {
+            if chosen.len() >= wanted {
                 break;
             }
             let neighbour = all[self.neighbour_cursor % all.len()];
@@ -358,8 +362,8 @@ impl LanWatch {
         here.own.iter().chain(here.items).copied().find(|other| *other != source)
     }
 
-    /// Pairs the sources of a round with its neighbours. That makes two probes at most, because the
-    /// probes share a budget of ARP packets with the announcements of addresses, and delay them.
+    /// Pairs the sources of a round with its neighbours. Not each source probes each neighbour,
+    /// because the probes share a budget of ARP packets with the announcements, and delay them.
     fn probes_of(
         &self,
         round: &LanProbeRound,
@@ -381,12 +385,16 @@ impl LanWatch {
         away.min_by_key(|(_, state)| state.backoff_start).map(|(item, _)| *item)
     }
 
-    /// Returns how long a round waits for answers. The rounds slow down after a long silence,
-    /// unless they are about to show whether this server is cut off.
+    /// Returns how long a round waits for answers.
     fn round_timeout(&self) -> Duration {
+        if self.has_slow_rounds() { SILENT_PROBE_INTERVAL } else { PROBE_TIMEOUT }
+    }
+
+    /// The rounds slow down after a long silence, unless they are about to show whether this server
+    /// is cut off.
+    fn has_slow_rounds(&self) -> bool {
         let is_testing_cut_off = self.reached_by_peer.is_some() && !self.is_cut_off();
-        let is_long_silence = self.silent_rounds > LONG_SILENCE_ROUNDS && !is_testing_cut_off;
-        if is_long_silence { SILENT_PROBE_INTERVAL } else { PROBE_TIMEOUT }
+        self.silent_rounds > LONG_SILENCE_ROUNDS && !is_testing_cut_off
     }
 
     /// Records a neighbour's reply to a probe from the source address `source`.

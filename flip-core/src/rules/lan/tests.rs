@@ -373,3 +373,18 @@ fn a_server_that_is_late_itself_blames_no_network() {
     }
     assert_eq!(lan.problem(), Some(Problem::CutOff), "it is in time again");
 }
+
+#[test]
+fn a_repaired_link_is_found_in_one_round_although_most_neighbours_are_off() {
+    let mut lan = Lan::new(|(_, to, at)| if at < 5000 { to == 254 } else { at >= 60_000 && to == 7 });
+    lan.known = [254, 2, 3, 4, 5, 6, 7].map(ip).to_vec();
+    let repaired_at = START + Duration::from_secs(60);
+
+    while lan.now < repaired_at {
+        lan.step();
+    }
+    assert_eq!(lan.problem(), Some(Problem::CutOff));
+
+    lan.step();
+    assert_eq!(lan.problem(), None);
+}

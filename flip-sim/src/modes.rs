@@ -272,6 +272,9 @@ impl Mode for Week {
                 if outcome.refusals > 0 {
                     excuses.insert("a file came again or out of order, and needed --replace", Duration::ZERO);
                 }
+                if typos.lost_in_split > 0 {
+                    excuses.insert("P9 (both halves of a split pair changed one key)", Duration::ZERO);
+                }
                 let counts = vec![
                     ("comparisons", outcome.comparisons),
                     ("typos", typos.made),

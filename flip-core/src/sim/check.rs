@@ -513,14 +513,38 @@ impl SimWorld {
         if !self.checker.all_probe {
             return;
         }
-        let since = self.now - self.checker.patience();
+
         let (voters, quorum) = self.voter_set(index);
-        let voters = voters.iter().filter(|voter| **voter != index);
-        let seen = voters.filter(|voter| self.has_heard(index, **voter, since)).count();
-        if seen + 1 < quorum {
+        let heard_since = |since: Time| {
+            voters.iter().filter(|voter| **voter != index && self.has_heard(index, **voter, since)).count()
+        };
+        let since = self.now - self.checker.patience();
+        let seen = heard_since(since);
+        if seen + 1 >= quorum {
+            return;
+        }
+
+        let hears_holder =
+            self.truth.holders(item).iter().any(|holder| self.has_heard(index, *holder, since));
+        if hears_holder && heard_since(self.now - self.time_to_notice_silence(index)) + 1 >= quorum {
+            self.note_excuse("P5 (a takeover before the loss of the quorum was noticed)");
+        } else {
             let what = format!("n{index} takes item {item} and has heard only {seen} voters since {since}");
             self.broken("P5", what);
         }
+    }
+
+    /// Returns the bound of P5's exception: how long a server may need to notice that it has no
+    /// quorum. In a cluster with much work, its cases may share the pings of two.
+    fn time_to_notice_silence(&self, index: usize) -> Duration {
+        let patience = self.checker.patience();
+        if !self.hosts[index].node.as_ref().is_some_and(|node| node.parts.base.cx.can_be_overloaded()) {
+            return patience;
+        }
+
+        let is_silent =
+            |other: &usize| *other != index && !self.has_heard(index, *other, self.now - patience);
+        patience * (0..self.hosts.len()).filter(is_silent).count().div_ceil(2) as u32
     }
 
     /// P5: no item is taken from a server that is in contact and works with another config, by

@@ -287,3 +287,104 @@ fn the_catalog_does_not_grow_while_some_member_is_always_dead() {
     let (early, late) = sizes.split_at(15);
     assert!(*late.iter().max().unwrap() <= early.iter().max().unwrap() * 5 / 4, "{sizes:?}");
 }
+
+/// Runs a case that has to keep all promises, and returns what was excused.
+fn excuses_of(plan: OrchestratorPlan, steps: Vec<(Step, u64)>) -> Vec<&'static str> {
+    let outcome = OrchestratorCase { plan, steps }.run(false);
+    assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
+    outcome.excuses.into_iter().collect()
+}
+
+/// The copy of a voter remains. Some members know only the address of the original, and it pings
+/// them by TCP too.
+#[test]
+fn a_server_that_also_pings_by_tcp_is_followed_to_its_new_address() {
+    let plan = OrchestratorPlan {
+        seed: 63_422_706,
+        workload: Workload::StatefulSet,
+        replicas: 10,
+        shards: 4,
+        has_colliding_ids: true,
+        lists_voters: false,
+    };
+    let steps = vec![
+        (Step::Rest, 763),
+        (Step::StaleDns { ms: 31_184 }, 5599),
+        (Step::Rest, 136),
+        (Step::Copy { at: 384, ms: 35_039 }, 5775),
+        (Step::Rest, 0),
+        (Step::SlowDown { sender: Some(367), round_trip_ms: 275, ramp_ms: 0 }, 0),
+        (Step::Rest, 12_523),
+        (Step::Copy { at: 590, ms: 55_708 }, 402),
+    ];
+    excuses_of(plan, steps);
+}
+
+#[test]
+fn a_copy_of_a_voter_is_excused_until_one_of_the_two_has_stopped() {
+    let plan = OrchestratorPlan {
+        seed: 9_102_594,
+        workload: Workload::StatefulSet,
+        replicas: 3,
+        shards: 4,
+        has_colliding_ids: true,
+        lists_voters: false,
+    };
+    let steps = vec![
+        (Step::Rest, 5131),
+        (Step::Copy { at: 623, ms: 49_990 }, 4726),
+        (Step::Rest, 544),
+        (Step::Absence { group: Group::All, stop: Stop::Kill, away_ms: 936, spread_ms: 174 }, 1093),
+        (Step::Rest, 8247),
+        (Step::Copy { at: 302, ms: 55_878 }, 87),
+    ];
+    let excuses = excuses_of(plan, steps);
+    assert!(excuses.iter().any(|excuse| excuse.starts_with("X8")), "{excuses:?}");
+}
+
+#[test]
+fn a_new_item_of_daemons_waits_beside_a_full_disk_and_a_cut() {
+    let plan = OrchestratorPlan {
+        seed: 63_422_679,
+        workload: Workload::Daemons,
+        replicas: 10,
+        shards: 4,
+        has_colliding_ids: false,
+        lists_voters: true,
+    };
+    let steps = vec![
+        (Step::Rest, 265),
+        (Step::FillDisk { at: 21 }, 5148),
+        (Step::KeepEditing, 5201),
+        (Step::Maintenance { away_ms: 24_852 }, 4263),
+        (Step::Maintenance { away_ms: 27_109 }, 1084),
+        (Step::Rest, 0),
+        (Step::CutLinks { at: 482, to: Some(2_067_227_212), ms: 75_533 }, 0),
+    ];
+    let excuses = excuses_of(plan, steps);
+    assert!(excuses.iter().any(|excuse| excuse.starts_with("a new item")), "{excuses:?}");
+}
+
+#[test]
+fn a_new_item_of_the_library_waits_beside_a_full_disk_and_a_cut() {
+    let plan = OrchestratorPlan {
+        seed: 9_101_170,
+        workload: Workload::StatefulSet,
+        replicas: 6,
+        shards: 4,
+        has_colliding_ids: false,
+        lists_voters: false,
+    };
+    let steps = vec![
+        (Step::Rest, 782),
+        (Step::FillDisk { at: 452 }, 287),
+        (Step::Rest, 1209),
+        (Step::KeepEditing, 705),
+        (Step::Rest, 10_649),
+        (Step::Restore { snapshot: 679, away_ms: 12_462 }, 2448),
+        (Step::Rest, 0),
+        (Step::CutLinks { at: 605, to: Some(1_204_585_833), ms: 107_819 }, 0),
+    ];
+    let excuses = excuses_of(plan, steps);
+    assert!(excuses.iter().any(|excuse| excuse.starts_with("a new item")), "{excuses:?}");
+}

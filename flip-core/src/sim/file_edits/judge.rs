@@ -19,6 +19,12 @@ struct Write {
     is_withdrawn: bool,
 }
 
+/// A key that has none of the values which were asked for.
+pub(super) struct Mismatch {
+    pub(super) key: Key,
+    pub(super) allowed: BTreeSet<Option<u64>>,
+}
+
 #[derive(Default)]
 pub(super) struct Judge {
     /// The config when the cluster was last at rest.
@@ -69,21 +75,12 @@ impl Judge {
     }
 
     /// Compares the config of a cluster at rest with what was asked for.
-    pub(super) fn check(&mut self, running: &Document) -> Result<(), String> {
+    pub(super) fn mismatches(&self, running: &Document) -> Vec<Mismatch> {
         let mut keys: BTreeSet<_> = self.settled.0.keys().chain(running.0.keys()).copied().collect();
         keys.extend(self.writes.values().map(|write| write.key));
 
-        for key in keys {
-            let allowed = self.allowed_values(key);
-            if !allowed.contains(&running.get(key)) {
-                return Err(format!(
-                    "{key:?} is {:?}, but the admin has asked for {allowed:?}",
-                    running.get(key)
-                ));
-            }
-        }
-        self.reset(running.clone());
-        Ok(())
+        let candidates = keys.into_iter().map(|key| Mismatch { key, allowed: self.allowed_values(key) });
+        candidates.filter(|it| !it.allowed.contains(&running.get(it.key))).collect()
     }
 
     fn allowed_values(&self, key: Key) -> BTreeSet<Option<u64>> {

@@ -9,6 +9,7 @@
 mod document;
 mod judge;
 mod loads;
+mod split;
 mod steps;
 mod typos;
 
@@ -18,8 +19,9 @@ use std::time::Duration;
 use rand::RngExt;
 
 use self::document::{Document, Key, address};
-use self::judge::{Judge, WriteId};
+use self::judge::{Judge, Mismatch, WriteId};
 use self::loads::{FileWrite, Load};
+use self::split::SplitEdits;
 use super::fleet::files::name_of;
 use super::fleet::{Exit, Fleet, Mode, Observation};
 use crate::base::event::Event;
@@ -47,7 +49,7 @@ pub struct FileEditOutcome {
     pub timeline: Vec<String>,
 }
 
-/// The typos of a seed.
+/// The typos of a seed, and the changes that it has lost by an exception.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct TypoCount {
@@ -55,6 +57,8 @@ pub struct TypoCount {
     pub made: usize,
     /// How many reloads and commands with one were refused.
     pub refused: usize,
+    /// How many changes were lost because both halves of a split pair had changed the key (P9).
+    pub lost_in_split: usize,
 }
 
 /// Plays the admin of a seed, up to the first failure.
@@ -84,6 +88,7 @@ pub fn run_file_edits_counting_typos(seed: u64, with_timeline: bool) -> (FileEdi
 struct Admin {
     fleet: Fleet,
     judge: Judge,
+    split_edits: SplitEdits,
     outcome: FileEditOutcome,
     typos: TypoCount,
     is_pair: bool,
@@ -134,6 +139,7 @@ impl Admin {
             template: fleet.rng.random::<bool>().then(|| first.clone()),
             fleet,
             judge: Judge::default(),
+            split_edits: SplitEdits::default(),
             outcome: FileEditOutcome::default(),
             typos: TypoCount::default(),
             is_pair: server_count == 2,
@@ -205,9 +211,16 @@ impl Admin {
         self.complete_loads();
         self.await_health();
         let running = self.running_config();
-        if let Err(why) = self.judge.check(&running) {
-            self.fail(why);
+        for Mismatch { key, allowed } in self.judge.mismatches(&running) {
+            let value = running.get(key);
+            if self.split_edits.may_have_won(key, value) {
+                self.typos.lost_in_split += 1;
+            } else {
+                self.fail(format!("{key:?} is {value:?}, but the admin has asked for {allowed:?}"));
+            }
         }
+        self.split_edits.reset(&running);
+        self.judge.reset(running);
 
         self.outcome.comparisons += 1;
         self.file_writes.clear();
@@ -284,6 +297,7 @@ impl Mode for Admin {
                     self.on_start_refusal(at);
                 }
             }
+            Observation::Event(Event::ConfigChanged { .. }) if self.is_pair => self.note_config_of_pair(at),
             Observation::Hook(hook) if matches!(hook.action, HookAction::Alive | HookAction::Down) => {
                 self.moves += 1;
             }

@@ -95,9 +95,8 @@ impl Orchestrator {
         self.run_for(span);
         self.end_cut();
 
-        let has_stopped = |orchestrator: &Self, at: usize| !orchestrator.fleet.machines[at].has_process();
-        self.run_until(COPY_TIMEOUT, |it| has_stopped(it, original) || has_stopped(it, copy));
-        let is_copy_kept = has_stopped(self, original) && !has_stopped(self, copy);
+        self.run_until(COPY_TIMEOUT, |it| it.is_stopped(original) || it.is_stopped(copy));
+        let is_copy_kept = self.is_stopped(original) && !self.is_stopped(copy);
         let loser = if is_copy_kept { original } else { copy };
         if is_copy_kept {
             self.replicas.push(copy);

@@ -75,6 +75,10 @@ impl Orchestrator {
         &self.fleet.machines[at].name
     }
 
+    pub(super) fn is_stopped(&self, at: usize) -> bool {
+        !self.fleet.machines[at].has_process()
+    }
+
     /// Returns the assumption that excuses a second holder or a low token: a cut hides another
     /// cluster or a copy of a voter, or did so until just now.
     pub(super) fn excuse_of_cut(&self, item: &str) -> Option<&'static str> {
@@ -82,7 +86,7 @@ impl Orchestrator {
             return None;
         }
         if self.judge.has_copy {
-            return Some("X8 (a copy of a voter behind a cut, until it heals)");
+            return Some("X8 (a copy of a voter behind a cut, until one of the two has stopped)");
         }
 
         // A holder of the cluster that has yielded may still run its `down` hook.
@@ -119,6 +123,10 @@ impl Orchestrator {
     /// Ends the excuses of a cut when their time is over.
     pub(super) fn check_merge(&mut self) {
         if !matches!(self.judge.cut, Cut::Healed(deadline) if deadline <= self.fleet.now) {
+            return;
+        }
+        // X8 lasts until one of the two stops. `copy_behind_cut` does not wait for that for ever.
+        if self.twins.is_some_and(|twins| twins.iter().all(|at| !self.is_stopped(*at))) {
             return;
         }
 

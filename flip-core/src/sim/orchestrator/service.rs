@@ -10,6 +10,7 @@ use crate::base::quorum::majority;
 use crate::base::time::Time;
 use crate::base::voter_set::Voter;
 use crate::embedded::item_names;
+use crate::node::Node;
 use crate::sim::fleet::files::{LEADER, SYSTEM};
 use crate::sim::fleet::{Fleet, Machine, Role};
 
@@ -106,15 +107,21 @@ impl Orchestrator {
 
         // A pod that has started since DNS went empty has an address that nobody can know.
         let is_findable = |machine: &Machine| !self.fleet.dns.empty.contains(&machine.node_since);
+        let may_grant = |machine: &Machine| !(machine.is_disk_full() && lacks(machine, item));
+        let needs_full_disk = |at: usize| {
+            may_grant(&machines[at]) && self.could_serve(at, |_| true) && !self.could_serve(at, may_grant)
+        };
 
         if !good.clone().any(|at| self.could_serve(at, |_| true)) {
             Some("an item was not served while only a bad release could have")
         } else if !good.clone().any(|at| self.could_serve(at, |machine| !machine.is_disk_full())) {
             Some("an item was not served while a disk that it needed was full")
-        } else if !good.any(|at| self.could_serve(at, is_findable)) {
+        } else if !good.clone().any(|at| self.could_serve(at, is_findable)) {
             Some("an item was not served while most voters had new addresses, and DNS was empty")
         } else if self.waits_for_full_disk(item) {
             Some("R16 (a new item waited for a removed one, whose holder could not store the removal)")
+        } else if good.any(needs_full_disk) {
+            Some("a new item was not served while one voter's disk was full, and another was cut off")
         } else {
             None
         }
@@ -122,13 +129,10 @@ impl Orchestrator {
 
     /// Returns whether a machine with a full disk lacks this item, and holds one that was removed.
     fn waits_for_full_disk(&self, item: &str) -> bool {
-        let lacks = |machine: &Machine, item: &str| {
-            machine.node.as_ref().is_some_and(|node| !item_names(node.model(), SYSTEM).contains(item))
-        };
-        let is_removed = |held: &String| held != LEADER && self.members().all(|member| lacks(member, held));
+        let is_removed = |held: &String| self.members().all(|member| lacks(member, held));
 
         let mut full = self.fleet.machines.iter().filter(|machine| machine.is_disk_full());
-        item != LEADER && full.any(|machine| lacks(machine, item) && machine.held.iter().any(is_removed))
+        full.any(|machine| lacks(machine, item) && machine.held.iter().any(is_removed))
     }
 
     /// Checks a verdict that a machine has on a server of its config.
@@ -155,4 +159,10 @@ impl Orchestrator {
             self.fleet.fail("late answer", what);
         }
     }
+}
+
+/// Returns whether a machine runs with a config that does not have an item.
+fn lacks(machine: &Machine, item: &str) -> bool {
+    let has_item = |node: &Node| item == LEADER || item_names(node.model(), SYSTEM).contains(item);
+    machine.node.as_ref().is_some_and(|node| !has_item(node))
 }

@@ -20,8 +20,9 @@ use crate::sim::fleet::files::name_of;
 const AFTERMATH: Duration = Duration::from_secs(6);
 /// The hold-down after the most verdicts that a seed can cause in a row.
 const HOLD_DOWN: Duration = Duration::from_secs(60);
-/// The others may never hear of a stay that is shorter.
-const BRIEF_STAY: Duration = Duration::from_millis(10);
+/// The others may never hear of a stay that is shorter. If its news overtakes earlier news, a
+/// daemon learns of it only from the first repetition, 30 ms later.
+const BRIEF_STAY: Duration = Duration::from_millis(40);
 /// How long a daemon may take to revise the cause of a move between two others.
 const REPORT_TIME: Duration = Duration::from_secs(2);
 /// How long it takes until all daemons have heard of a move.

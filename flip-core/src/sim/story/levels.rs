@@ -5,6 +5,7 @@ use std::time::Duration;
 use rand::seq::IndexedRandom;
 
 use super::Story;
+use super::causes::ItemHistory;
 use super::plan::ItemKind;
 use super::steps::Step;
 use super::truth::{Fault, FaultPeriod};
@@ -115,7 +116,11 @@ impl Story {
             let says_so = level == HealthLevel::Critical && headline == Headline::NotServed;
             return if says_so { Ok(()) } else { Err(format!("{} is not served", spec.name)) };
         }
-        if level == HealthLevel::Critical && now.since(self.last_outage) > self.recovery_time() {
+        // Under loss, the news of a release may arrive long before that of the takeover.
+        let mut releases = self.history.iter().filter_map(ItemHistory::last_release);
+        let may_miss_takeover = releases.any(|(_, at)| now.since(at) < self.news_delay());
+        let may_report_outage = may_miss_takeover || now.since(self.last_outage) <= self.recovery_time();
+        if level == HealthLevel::Critical && !may_report_outage {
             return Err("all items are served".to_owned());
         }
         Ok(())
@@ -124,16 +129,17 @@ impl Story {
     /// Returns whether all daemons have to know of a fault of a check or of the witness, even if no
     /// item depends on it at present.
     fn needs_repair(&self, period: &FaultPeriod) -> bool {
+        let since = self.fleet.now - CATCH_UP_TIME;
+        let is_connected = self.has_been_connected_since(period.server, since);
         let kind = match period.fault {
-            Fault::WitnessSilent => return self.is_known(period, 0),
+            Fault::WitnessSilent => return is_connected && self.is_known(period, 0),
             Fault::WebServerDown | Fault::GatewayLost | Fault::CheckCannotRun => ItemKind::Web,
             Fault::DatabaseDown => ItemKind::Database,
             _ => return false,
         };
 
-        let since = self.fleet.now - CATCH_UP_TIME;
         let is_ready = period.server < self.plan.workers
-            && self.has_been_connected_since(period.server, since)
+            && is_connected
             && !self.truth.faults_since(period.server, since).any(|fault| fault == Fault::Drained);
         let item = self.plan.items.iter().position(|item| item.kind == kind);
         is_ready && item.is_some_and(|item| self.is_known(period, item))

@@ -263,6 +263,11 @@ impl SimWorld {
                 .collect();
             return Some(format!("views differ: {views:?}"));
         }
+        let mut facts = nodes().map(|(_, node)| node.parts.base.gossip.facts.digest());
+        let first = facts.next()?;
+        if facts.any(|digest| digest != first) {
+            return Some("the versions of the servers' facts differ".into());
+        }
         let mut rings = nodes().map(|(_, node)| node.parts.ring());
         let first = rings.next()?;
         if rings.any(|ring| ring != first) {

@@ -61,15 +61,17 @@ impl Gossip {
 
     /// Refutes facts about this node that it has never published, as SWIM refutes a suspicion: it
     /// publishes its real facts under a higher number. The false facts can be those of a server
-    /// that had this server's short id.
+    /// that had this server's short id, or those of an earlier run: a node that has nothing to say
+    /// publishes nothing at its start.
     pub(crate) fn refute_facts(&mut self, cx: &mut Ctx, members: &Membership, rumour: &FactsMessage) {
-        let own = self.facts.of(cx.config.me);
-        if rumour.generation != cx.generation || rumour.seq <= own.seq {
+        let is_newer = self.facts.is_newer(cx.config.me, rumour.generation, rumour.seq);
+        if !is_newer || rumour.generation > cx.generation {
             return;
         }
 
         // No delta is sent, because the others would apply it to the wrong facts.
-        let seq = rumour.seq.saturating_add(1);
+        let own = self.facts.of(cx.config.me);
+        let seq = rumour.seq.max(own.seq).saturating_add(1);
         let facts = MemberFacts { generation: cx.generation, seq, ..own.clone() };
         cx.facts_seq = seq;
         self.facts.put(cx.config.me, facts);

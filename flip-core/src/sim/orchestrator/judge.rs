@@ -239,6 +239,7 @@ impl Orchestrator {
             ("seats", self.needless_seat()),
             ("edits", self.missing_edit()),
             ("one config", self.other_server_order()),
+            ("one view", self.other_view()),
             ("candidates", self.idle_member()),
             ("owner", self.wrong_owner()),
             ("ready", self.unready_member()),
@@ -368,6 +369,17 @@ impl Orchestrator {
         let (first, expected) = lists.next()?;
         let (other, found) = lists.find(|(_, ids)| *ids != expected)?;
         Some(format!("{} lists {expected:?}, and {} {found:?}", first.name, other.name))
+    }
+
+    /// Members whose digests differ exchange their whole state, and raise `FlipViewsDiffer`.
+    fn other_view(&self) -> Option<String> {
+        let mut views = self.members().filter_map(|machine| {
+            let node = machine.node.as_ref()?;
+            Some((machine, (node.view().digest(), node.parts.base.gossip.facts.digest())))
+        });
+        let (first, expected) = views.next()?;
+        let (other, _) = views.find(|(_, view)| *view != expected)?;
+        Some(format!("the views of {} and {} differ", first.name, other.name))
     }
 
     fn idle_member(&self) -> Option<String> {

@@ -23,8 +23,7 @@ const MAX_LISTED_PROBLEMS: usize = 3;
 impl Status {
     /// Returns true if the cluster is healthy: there is a quorum, every member is up and past its
     /// hold-down (or left gracefully), and none is suspect. Every item is active exactly where
-    /// placement wants it, healthy and free of conflicts (or is served outside of flip). No fault
-    /// leaves an item without a standby.
+    /// placement wants it, healthy and free of conflicts. No fault leaves an item without a standby.
     #[must_use]
     pub fn healthy(&self) -> bool {
         self.problems().next().is_none()
@@ -49,7 +48,9 @@ impl Status {
             format!("this server has just started, and will grant leases in {} s", left.div_ceil(1000))
         });
 
-        let misplaced = self.items.iter().filter(|item| !is_correctly_placed(item));
+        // A stray copy is the reason why its item is not placed.
+        let misplaced =
+            self.items.iter().filter(|item| item.stray_copy_on().is_none() && !is_correctly_placed(item));
         let (unheld, moving): (Vec<_>, Vec<_>) = misplaced.partition(|item| is_unheld(item));
 
         self.own_link_problem()
@@ -57,6 +58,7 @@ impl Status {
             .chain(quorum)
             .chain(self.describe_unheld_items(&unheld))
             .chain(self.unhealthy_items())
+            .chain(self.stray_copies())
             .chain(config)
             .chain(members)
             .chain(describe_misplaced_items(&moving))
@@ -109,6 +111,23 @@ impl Status {
                 format!("{} active but unhealthy on {servers}{why}{error}", subject(&items, "is", "are"))
             },
         )
+    }
+
+    /// Describes the items that a host has outside of flip, in one line per host and cause.
+    fn stray_copies(&self) -> impl Iterator<Item = String> + '_ {
+        let with_causes = self.items.iter().filter_map(|item| {
+            let host = item.stray_copy_on()?;
+            let effect = if is_active(item) || item.is_served_or_exempt() {
+                ", and cannot fail over".to_owned()
+            } else {
+                format!(", and unhealthy there{}", self.describe_error(item))
+            };
+            Some(((host, effect), item))
+        });
+
+        group_by_cause(with_causes).into_iter().map(|((host, effect), items)| {
+            format!("{} set up on {host} outside of flip{effect}", subject(&items, "is", "are"))
+        })
     }
 
     /// Quotes in parentheses what fails on one of the servers; empty if none has told.
@@ -218,7 +237,8 @@ impl Status {
     #[must_use]
     pub fn if_one_more_dies(&self) -> Option<String> {
         let exposed = self.exposed.as_ref()?;
-        if exposed.iter().any(|exposed| exposed.by == ExposureCause::Trouble) {
+        let has_stray_copy = self.items.iter().any(|item| item.stray_copy_on().is_some());
+        if has_stray_copy || exposed.iter().any(|exposed| exposed.by == ExposureCause::Trouble) {
             return None;
         }
         // If no item has a holder, there is nothing to take over.
@@ -361,9 +381,8 @@ fn is_correctly_placed(item: &ItemStatus) -> bool {
     if item.trial {
         return true;
     }
-    // The host `outside` has the item without flip. flip may hold it on that host too, but nowhere
-    // else.
-    if let Some(outside) = &item.outside {
+    // In a switchover, flip may hold the item where the other tool has it, but nowhere else.
+    if let Some(outside) = item.outside.as_ref().filter(|_| item.both) {
         return item.holders.iter().all(|h| h.state == ItemState::Active && h.server == *outside);
     }
     // The config lets no server hold a parked item.

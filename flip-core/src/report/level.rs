@@ -63,17 +63,26 @@ impl Status {
 impl ItemStatus {
     /// Returns whether flip has to serve the item. It does not if the item is in a trial of flip
     /// beside another tool, no server may hold it (`parked`), it was removed from the config
-    /// (`retired`), or a host has it outside of flip.
+    /// (`retired`), or the other tool still has it in a switchover.
     #[doc(hidden)]
     #[must_use]
     pub fn needs_holder(&self) -> bool {
-        !(self.trial || self.parked || self.retired || self.outside.is_some())
+        !(self.trial || self.parked || self.retired || (self.both && self.outside.is_some()))
+    }
+
+    /// Returns the host that has the item outside of flip, if that is a conflict.
+    pub(crate) fn stray_copy_on(&self) -> Option<&String> {
+        self.outside.as_ref().filter(|_| self.needs_holder())
     }
 
     /// Returns whether the item is active on a server where its checks do not fail, or needs no
-    /// holder.
+    /// holder. Without a holder, clients get to a host that has the item outside of flip.
     pub(crate) fn is_served_or_exempt(&self) -> bool {
-        let mut active = self.holders.iter().filter(|holder| holder.state == ItemState::Active);
-        !self.needs_holder() || active.any(|holder| !self.unhealthy_on.contains(&holder.server))
+        let active = self.holders.iter().filter(|holder| holder.state == ItemState::Active);
+        let mut servers: Vec<_> = active.map(|holder| &holder.server).collect();
+        if servers.is_empty() {
+            servers.extend(&self.outside);
+        }
+        !self.needs_holder() || servers.iter().any(|server| !self.unhealthy_on.contains(server))
     }
 }

@@ -454,7 +454,7 @@ pub struct ItemStatus {
     /// Ids of the servers that last reported holding it and are now unreachable.
     #[serde(default)]
     pub silent_on: Vec<String>,
-    /// The host that has it outside of flip, so that flip leaves it alone: id of the server, or the
+    /// The host that has it outside of flip, so that no server takes it: id of the server, or the
     /// MAC address of an unknown host.
     #[serde(default)]
     pub outside: Option<String>,

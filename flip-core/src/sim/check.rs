@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::world::SimWorld;
-use crate::base::event::{Event, Reason};
+use crate::base::event::{Event, ItemState, Reason};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::{Config, IsolationPolicy, ReleaseMechanism, SystemKind, Timing};
@@ -79,6 +79,8 @@ pub(super) struct InvariantChecker {
     deletion_noticed: BTreeMap<(usize, usize), Time>,
     /// When each item belonged last to a host that had it by itself.
     pub(super) left_to_hosts: BTreeMap<usize, Time>,
+    /// The hosts that have ever had an item by themselves, each with that item.
+    pub(super) hosts_with_copies: BTreeSet<(usize, usize)>,
     /// When the last alive hook of each item began at each host. Zero if the item was found there.
     started: BTreeMap<(usize, usize), Time>,
     /// The last result of each host's ARP probe for each item.
@@ -122,6 +124,7 @@ impl InvariantChecker {
             deleted: BTreeSet::new(),
             deletion_noticed: BTreeMap::new(),
             left_to_hosts: BTreeMap::new(),
+            hosts_with_copies: BTreeSet::new(),
             started: BTreeMap::new(),
             seen: BTreeMap::new(),
             unfit: BTreeSet::new(),
@@ -246,6 +249,9 @@ impl SimWorld {
             }
             Event::MemberDown { server, voters, generation } => {
                 self.verdict(host, *server, *generation, voters);
+            }
+            Event::Item { item, from: ItemState::Active, reason: Reason::Conflict, .. } => {
+                self.judge_release_in_conflict(host, *item);
             }
             Event::MemberLeft { server, generation } => self.check_leave(host, *server, *generation),
             Event::Health { check, healthy } => self.health_changed(host, *check, *healthy),

@@ -13,7 +13,8 @@ use super::network::NetworkFault;
 use super::plan::SimCase;
 use super::world::SimWorld;
 use super::world_event::{QueuedInput, WorldEvent};
-use crate::config::{ReleaseMechanism, SystemKind};
+use crate::base::id::ItemRef;
+use crate::config::{IsolationPolicy, ReleaseMechanism, SystemKind};
 
 /// Adds these faults to a case, drawn from a random source of their own.
 pub(super) fn draw(case: &mut SimCase) {
@@ -47,6 +48,7 @@ impl SimWorld {
             return;
         }
         self.hosts[index].belongings.insert(item, None);
+        self.checker.hosts_with_copies.insert((index, item));
         self.report_host_address(index, item, true);
         self.undo_at(end, FaultRecovery::HostHas { host: index, item });
     }
@@ -100,7 +102,7 @@ impl SimWorld {
         self.queue.push(at, WorldEvent::Mail { host: index, run_id, mail });
     }
 
-    /// Returns whether a host has an item by itself, or had it until lately: no server is to hold
+    /// Returns whether a host has an item by itself, or had it until lately: no server is to take
     /// it.
     pub(super) fn is_left_to_a_host(&self, item: usize, lately: Duration) -> bool {
         self.hosts.iter().any(|host| host.belongings.contains_key(&item))
@@ -124,7 +126,17 @@ impl SimWorld {
         self.hosts.iter().enumerate().filter(answers).map(|(index, _)| index)
     }
 
-    /// P5: no server that learns of it holds an item that a host has by itself.
+    /// P4: a server without a lease does not give an item up because another host has it by itself.
+    pub(super) fn judge_release_in_conflict(&mut self, index: usize, at: ItemRef) {
+        let Some(item) = self.item_at(index, at) else { return };
+        // After a copy on its own host, it leaves the item to a host that answers a probe.
+        let has_had_copy = self.checker.hosts_with_copies.contains(&(index, item));
+        if self.things[item].policy != IsolationPolicy::Drop && !has_had_copy && self.edited.is_none() {
+            self.broken("P4", format!("n{index} gives item {item} up, although clients send to it"));
+        }
+    }
+
+    /// P3: no server that learns of it holds an item with a lease that a host has by itself.
     fn judge_host_address(&mut self, index: usize, item: usize) {
         let then = self.now - self.takeover() * 2;
         let since = self.hosts[index].belongings.get(&item).copied().flatten();
@@ -132,7 +144,9 @@ impl SimWorld {
             self.hosts[host].healthy_since.is_some_and(|at| at < then)
                 && self.checker.runs_since(host).is_some_and(|at| at < then)
         };
-        if since.is_none_or(|at| at >= then) || !sound(index) || self.things[item].kind != SystemKind::Shard {
+        let thing = &self.things[item];
+        let has_lease = thing.kind == SystemKind::Shard && thing.policy == IsolationPolicy::Drop;
+        if since.is_none_or(|at| at >= then) || !sound(index) || !has_lease {
             return;
         }
         let holders = self.truth.holders(item).iter().copied();
@@ -140,7 +154,7 @@ impl SimWorld {
             .filter(|host| *host != index && sound(*host) && self.network.was_good(index, *host, then))
             .find(|host| self.checker.has_since(*host, item).is_some_and(|at| at < then));
         if let Some(host) = wrong {
-            self.broken("P5", format!("n{host} holds item {item}, which the host of n{index} has by itself"));
+            self.broken("P3", format!("n{host} holds item {item}, which the host of n{index} has by itself"));
         }
     }
 }

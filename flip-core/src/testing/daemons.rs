@@ -75,6 +75,7 @@ fn system_entry(config: &Config, system: &System) -> Value {
         "type": word(system.kind),
         "alive": system.alive,
         "down": system.down,
+        "config": system.config,
         "fall": system.hooks.fall,
         "cool_down": millis(system.hooks.cool_down),
         "timeout": system.hooks.timeout.map(millis),

@@ -261,6 +261,7 @@ fn item_row(item: &ItemStatus, mode: ItemMode) -> Row<'static> {
         }
         None if mode == ItemMode::Stopped => (mode.name(), Color::Yellow),
         Some(holder) => (holder.state.name(), colour_of(table::item_style(holder.state))),
+        None if item.outside.is_some() && item.needs_holder() => ("outside", Color::Yellow),
         None if item.outside.is_some() => ("outside", Color::Green),
         None => ("nowhere", Color::Red),
     };
@@ -273,8 +274,8 @@ fn item_row(item: &ItemStatus, mode: ItemMode) -> Row<'static> {
     };
 
     let mut notes = Vec::new();
-    if item.outside.is_some() {
-        notes.push("set up outside of flip".to_owned());
+    if let Some(host) = &item.outside {
+        notes.push(format!("set up on {host} outside of flip"));
     } else if !item.wanted.iter().all(|wanted| active.contains(&wanted.as_str())) {
         notes.push(format!("assigned to {}", item.wanted.join(", ")));
     }

@@ -31,7 +31,7 @@ settings! {
         announce: AnnounceSchedule = "announce", Custom("an object", announce::read_schedule),
             r#"{"count": 5, "interval": "200ms"}"#, default_json {};
         notify: NotifySettings => flatten(NotifySettings::default());
-        /// The response when a host outside the cluster uses [one of its
+        /// The response when a host uses, outside of flip, [one of the system's
         /// addresses](network.md#conflicts). `defend`: it announces the address again. `release`: it
         /// gives the item up.
         conflict: &'static str = "conflict", WithHelp(Keyword(&CONFLICT_NAMES), CONFLICT_HELP),

@@ -57,13 +57,15 @@ impl Observer<'_> {
         obstacles.extend(self.member_obstacles(at.system, server, scope, now));
         obstacles.extend(self.fitness_obstacles(at, server, now));
 
-        // The last two reasons count against every server, because the item may exist already.
+        // The last two reasons count against all other servers too, because the item may exist already.
         // Either it is unclean on a server, or something other than flip has configured it on a
         // host (an *external copy*).
         if let Some(on) = gossip.unclean_on(cx, cx.item_id(at)) {
             obstacles.push(PlacementObstacle::Unclean { on: cx.server_name(on) });
         }
-        if let Some(on) = self.items.host.server_with_external_copy(self.base, at) {
+        if let Some(on) = self.items.host.server_with_external_copy(self.base, at)
+            && !self.items.defends_copy(self.base, server, at)
+        {
             obstacles.push(PlacementObstacle::HostHas { on: cx.server_name(on) });
         }
         obstacles

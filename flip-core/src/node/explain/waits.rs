@@ -89,7 +89,9 @@ impl Observer<'_> {
         // more precise reason than `NobodyMay`.
         if let Some(on) = gossip.failed_stop_on(cx, &self.base.members, cx.item_id(at)) {
             waits.push(WaitReason::Unclean { on: cx.server_name(on) });
-        } else if let Some(on) = self.items.host.server_with_external_copy(self.base, at) {
+        } else if assigned.is_empty()
+            && let Some(on) = self.items.host.server_with_external_copy(self.base, at)
+        {
             waits.push(WaitReason::HostHas { on: cx.server_name(on) });
         } else if assigned.is_empty() {
             waits.push(WaitReason::NobodyMay);

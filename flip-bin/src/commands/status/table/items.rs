@@ -188,10 +188,13 @@ fn item_rows(item: &ItemStatus, me: &str, age: Duration) -> Vec<ItemRow> {
     }
 
     let is_active = !active_servers(&item.holders).is_empty();
-    if !is_active && let Some(outside) = &item.outside {
+    // On the holder's own host, the holder's row names the copy.
+    let outside =
+        item.outside.as_ref().filter(|host| !active_servers(&item.holders).contains(&host.as_str()));
+    if let Some(outside) = outside {
         rows.push(ItemRow {
             holder: TableCell::plain(outside),
-            state: styled("outside", GREEN),
+            state: styled("outside", if item.needs_holder() { YELLOW } else { GREEN }),
             since_ms: None,
             notes: TableCell::plain("set up outside of flip; not managed"),
         });

@@ -105,12 +105,14 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
 
     /// Returns whether the server must not get the item, because a host may still have it: either
     /// the item is unclean, or a host has it outside of flip. The latter does not count for a
-    /// system in trial mode.
+    /// system in trial mode, nor for a holder that defends its copy.
     fn may_be_held_elsewhere(&self, server: usize, at: ItemRef) -> bool {
         let id = self.base.cx.item_id(at);
         let spec = &self.base.cx.config.systems[at.system];
-        self.base.gossip.unclean_on(&self.base.cx, id).is_some()
-            || (!spec.trial && self.external_owners.excludes(spec.kind, server, id))
+        let is_blocked_by_copy = !spec.trial
+            && self.external_owners.excludes(spec.kind, server, id)
+            && !self.items.defends_copy(self.base, server, at);
+        is_blocked_by_copy || self.base.gossip.unclean_on(&self.base.cx, id).is_some()
     }
 
     fn troubled_items(&self, system: usize) -> Option<Vec<usize>> {

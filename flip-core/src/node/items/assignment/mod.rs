@@ -187,6 +187,19 @@ impl Items {
         self.table.own_change_affects_placement || base.cx.timers.has(&NodeTimer::DeferredPlacement)
     }
 
+    /// Returns whether an item's new state on a server may change its placement. Placement is
+    /// sticky: an item that is away from its home stays with its present holder. So it matters if a
+    /// server gets an item that is not assigned to it, or if an assigned server other than the home
+    /// loses it. Beside an external copy, even the home is eligible only while it holds the item.
+    pub(super) fn outdates_placement(&self, server: usize, at: ItemRef, state: Option<ItemState>) -> bool {
+        let is_assigned = self.assignment.holders(at).contains(&server);
+        if matches!(state, Some(ItemState::Active | ItemState::Acquiring)) {
+            !is_assigned
+        } else {
+            is_assigned && (self.assignment.home(at) != Some(server) || self.host.knows_external_copy())
+        }
+    }
+
     /// Computes placement from the present view.
     pub(crate) fn compute_placement(&mut self, base: &mut LowerLayers) {
         base.cx.timers.cancel(NodeTimer::DeferredPlacement);
@@ -318,19 +331,6 @@ impl Assignment {
         at: ItemRef,
     ) -> bool {
         table.is_startup_done && self.assigned_holders(base, at).is_empty()
-    }
-
-    /// Returns whether an item's new state on a server may change its placement. Placement is
-    /// sticky: an item that is away from its home stays with its present holder. So it matters if a
-    /// server gets an item that is not assigned to it, or if an assigned server other than the home
-    /// loses it.
-    pub(super) fn outdates_placement(&self, server: usize, at: ItemRef, state: Option<ItemState>) -> bool {
-        let is_assigned = self.holders(at).contains(&server);
-        if matches!(state, Some(ItemState::Active | ItemState::Acquiring)) {
-            !is_assigned
-        } else {
-            is_assigned && self.home(at) != Some(server)
-        }
     }
 
     /// Starts a batch of membership updates. Placement is computed only once, at its end.

@@ -317,7 +317,10 @@ impl LocalItem {
                 self.hooks.alive_started_at = Some(now);
                 self.hooks.has_resigned = false;
             }
-            HookAction::Down => self.acquisition.holder_probe = None,
+            HookAction::Down => {
+                self.acquisition.holder_probe = None;
+                self.announcement.next_defense = None;
+            }
             HookAction::Announce => {}
         }
         // The node acts on the item now, so it no longer waits for another holder to release the

@@ -7,7 +7,10 @@
 //!
 //! The rules avoid a duplicate address, and never disturb the other tool:
 //!
-//! 1. flip never removes an external copy. While one exists, no server acquires the item.
+//! 1. flip never removes an external copy. While one exists, no server acquires the item. Clients
+//!    still send to a server that holds it already, so that server *defends* its copy: it keeps and
+//!    announces it. It releases the item instead if that has a lease, which promises one holder,
+//!    or if `conflict` is `release`.
 //! 2. If an external copy appears on the server that holds the item, both copies *coexist*. flip
 //!    stops announcing its copy but keeps it, because the other tool could take the removal for a
 //!    loss of the address and give up its own.
@@ -25,19 +28,24 @@ mod status;
 mod tests;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::sorted_map::SortedMap;
 use crate::config::index_map::IndexMap;
-use crate::config::{Model, SystemKind};
+use crate::config::{Model, SystemKind, read_conflict};
 use crate::io::HookAction;
+use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::host::HostNetwork;
 use crate::node::items::steps::next::ItemDemand;
 
 pub(crate) use self::status::{MAX_LISTED_NAMES, abbreviated_list};
+
+/// How often a holder announces an address that another host has too (RFC 5227 §2.4).
+const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 
 /// This node's record of external copies.
 #[derive(Debug, Default, Hash)]
@@ -149,12 +157,45 @@ impl Items {
         }
         // Rule 1.
         if is_on_this_host || self.host.server_with_external_copy(base, at).is_some() {
-            return Some(ItemDemand::ExternallyOwned);
+            let is_defended = self.defends_copy(base, base.cx.config.me, at);
+            return (!is_defended).then_some(ItemDemand::ExternallyOwned);
         }
 
         // Rule 3: the external copy on this host has disappeared.
         let may_have_moved = self.table.item(at).holding.had_external_copy && self.has_flip_copy(base, at);
         may_have_moved.then_some(ItemDemand::ExternalCopyMayHaveMoved)
+    }
+
+    /// Returns whether a server keeps an item although another host has an external copy (rule 1).
+    pub(crate) fn defends_copy(&self, base: &LowerLayers, server: usize, at: ItemRef) -> bool {
+        let system = &base.cx.config.systems[at.system];
+        let gives_up = system.config.get("conflict").and_then(read_conflict) == Some(true);
+        // In a switchover, flip's copy follows that of the other tool.
+        let yields = gives_up || system.both || base.needs_lease(at);
+
+        !yields
+            && self.table.state_on(base, server, at) == ItemState::Active
+            && !self.host.has_external_copy(base, server, base.cx.item_id(at))
+    }
+
+    /// Announces an item that stays here while another host has a copy, and once more when that
+    /// copy is gone: both hosts answer clients that ask for the address.
+    pub(crate) fn announce_against_external_copy(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        let now = base.cx.now;
+        let is_contested =
+            self.host.knows_external_copy() && self.host.server_with_external_copy(base, at).is_some();
+        let announcement = &mut self.table.item_mut(at).announcement;
+        if !is_contested {
+            announcement.due |= announcement.next_defense.take().is_some();
+            return;
+        }
+
+        let next = announcement.next_defense.filter(|next| *next > now).unwrap_or_else(|| {
+            announcement.due = true;
+            now + DEFEND_INTERVAL
+        });
+        announcement.next_defense = Some(next);
+        base.cx.timers.set_earlier(NodeTimer::Item(at), next);
     }
 
     /// Keeps flip's copy beside an external copy, without announcing it (rule 2).
@@ -271,7 +312,7 @@ impl HostNetwork {
     }
 
     /// Records that an item needs no probe for an external copy any more, because flip has acquired
-    /// it here.
+    /// it here, or flip's copy on another server has answered.
     pub(crate) fn clear_probe_requirement(&mut self, base: &LowerLayers, at: ItemRef) {
         self.external_copies.maybe_elsewhere.remove(&base.cx.item_id(at));
     }

@@ -185,6 +185,12 @@ impl Items {
         probe.in_flight = false;
         probe.changed_at = base.cx.now;
 
+        // The answer of a silent holder comes from flip's own copy, and shows no other tool.
+        let known_server = answered.and_then(|it| it.server).filter(|it| *it < base.cx.config.servers.len());
+        if known_server.is_some_and(|server| was_last_active_on(base, server, at)) {
+            self.host.clear_probe_requirement(base, at);
+        }
+
         probe.responder = match (answered, probe.responder) {
             (Some(Neighbour { server, mac }), before) => {
                 let server = server.and_then(|server| base.cx.config.servers.hashes().get(server).copied());
@@ -207,6 +213,12 @@ impl Items {
         self.table.item_mut(at).acquisition.holder_probe = Some(probe);
         self.table.schedule(at);
     }
+}
+
+/// Returns whether the last facts of a server have an item as active.
+fn was_last_active_on(base: &LowerLayers, server: usize, at: ItemRef) -> bool {
+    let held = base.gossip.facts.of(server).held.get(&base.cx.item_id(at));
+    held.is_some_and(|(state, _)| *state == ItemState::Active)
 }
 
 impl HolderProbe {

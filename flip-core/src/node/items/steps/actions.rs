@@ -50,6 +50,7 @@ impl Items {
             NextStep::ClaimLease => base.leases.request_lease(&mut base.cx, at),
             NextStep::Keep => {
                 self.table.item_mut(at).holding.assigned_elsewhere_since = None;
+                self.announce_against_external_copy(base, at);
                 self.keep(base, at);
             }
             NextStep::KeepUnannounced => self.keep_unannounced(base, at),

@@ -104,7 +104,7 @@ impl Items {
         let mut is_placement_outdated = base.is_in_partial_cut(server);
         for (id, _, state) in changes {
             let Some(at) = base.cx.find_item(id) else { continue };
-            is_placement_outdated |= self.assignment.outdates_placement(server, at, state);
+            is_placement_outdated |= self.outdates_placement(server, at, state);
 
             // A successor may have confirmed an item that this node was keeping until then.
             self.table.schedule(at);

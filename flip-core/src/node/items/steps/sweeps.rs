@@ -35,6 +35,7 @@ impl Items {
                     self.assignment.is_assigned_here(base, at)
                         && !self.situation(base, at).awaits_lease
                         && !item.announcement.due
+                        && item.announcement.next_defense.is_none()
                         && base.other_reporters(at).next().is_none()
                 }
                 _ => false,

@@ -41,8 +41,7 @@ impl Items {
         self.table.facts_dirty = true;
         self.table.unpublished.insert(base.cx.item_id(at));
         self.table.own_change_affects_placement |= from == ItemState::Failing || to == ItemState::Failing;
-        self.table.own_change_affects_placement |=
-            self.assignment.outdates_placement(base.cx.config.me, at, Some(to));
+        self.table.own_change_affects_placement |= self.outdates_placement(base.cx.config.me, at, Some(to));
         self.table.schedule(at);
 
         // In standby, the item's `notify` program is about to run, and the item must not return

@@ -138,6 +138,8 @@ pub(crate) struct AnnouncementState {
     pub(crate) last_report: Option<AnnouncementReport>,
     /// Another host that has the item's MAC address, in one line for the operator.
     pub(crate) mac_conflict: Option<String>,
+    /// When it is announced next against a copy on another server; none while there is no copy.
+    pub(crate) next_defense: Option<Time>,
     /// Number of failed announcements in a row.
     pub(crate) failures: u32,
     /// The earliest time for the next one.

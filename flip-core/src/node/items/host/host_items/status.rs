@@ -85,9 +85,9 @@ impl Items {
         }
 
         let list = abbreviated_list(&copies, MAX_LISTED_NAMES);
-        let problem = format!("addresses set up outside of flip and left unmanaged: {list}");
-        let act = "to let flip manage an address, stop the tool that configured it; if the address was added \
-                   manually, remove it with `ip address del` on that host";
+        let problem = format!("addresses set up outside of flip, which cannot fail over: {list}");
+        let act = "stop and disable the tool that configured the address, such as keepalived; or remove it from \
+                   that host's network configuration, and run `ip address del` there";
         Some(OperatorHint::new(problem).act(act))
     }
 }

@@ -21,7 +21,12 @@ fn host_has(cluster: &mut TestCluster, node: usize, has: bool) {
 
 /// Three servers with an item that has this setting for `isolated`. It is at home on the first.
 fn cluster(isolated: IsolationPolicy) -> TestCluster {
+    cluster_with(isolated, "defend")
+}
+
+fn cluster_with(isolated: IsolationPolicy, conflict: &str) -> TestCluster {
     let mut cluster = TestCluster::new("abc", |config| {
+        config.systems[0].config.insert("conflict".to_owned(), conflict.into());
         config.systems[0].items[0].checks.clear();
         config.systems[0].items[0].policy.isolated = isolated;
     });
@@ -30,14 +35,71 @@ fn cluster(isolated: IsolationPolicy) -> TestCluster {
     cluster
 }
 
-/// The same, but the host of the second server has the item by other means.
+/// The same, but the host of the second server has the item by other means, and flip has let go.
 fn beside_another_tool(isolated: IsolationPolicy) -> TestCluster {
-    let mut cluster = cluster(isolated);
+    let mut cluster = cluster_with(isolated, "release");
     host_has(&mut cluster, 1, true);
     cluster.effects.answers_on_wire = Some(1);
     cluster.run(MS(30_000));
     assert_eq!(cluster.holders(), [] as [usize; 0], "{isolated:?}: left to the host");
     cluster
+}
+
+/// A standby boots with the address still in its network config.
+#[test]
+fn a_holder_keeps_and_announces_an_item_of_which_another_host_has_a_stray_copy() {
+    let announcements = |cluster: &mut TestCluster| {
+        let events = std::mem::take(&mut cluster.events);
+        events.iter().filter(|event| matches!(event, (0, Event::Reannounced { .. }))).count()
+    };
+
+    for isolated in [IsolationPolicy::Keep, IsolationPolicy::Take] {
+        let mut cluster = cluster(isolated);
+        cluster.events.clear();
+        host_has(&mut cluster, 1, true);
+        cluster.run(MS(25_000));
+        assert_eq!(cluster.holders(), [0], "{isolated:?}");
+        assert_eq!(announcements(&mut cluster), 3, "{isolated:?}: at once, and every 10 s");
+        for node in cluster.nodes() {
+            let line = node.status(cluster.now).in_one_line();
+            assert_eq!(line, "degraded: 0 is set up on b outside of flip, and cannot fail over");
+        }
+
+        host_has(&mut cluster, 1, false);
+        cluster.run(MS(100));
+        assert_eq!(announcements(&mut cluster), 1, "{isolated:?}: clients of the other host come back");
+        cluster.run(MS(30_000));
+        assert_eq!(announcements(&mut cluster), 0, "{isolated:?}");
+        assert!(cluster[2].status(cluster.now).healthy(), "{isolated:?}");
+    }
+}
+
+#[test]
+fn a_holder_with_a_lease_releases_an_item_of_which_another_host_has_a_stray_copy() {
+    let mut cluster = cluster(IsolationPolicy::Drop);
+    host_has(&mut cluster, 1, true);
+    cluster.run(MS(5_000));
+
+    assert_eq!(cluster.holders(), [] as [usize; 0]);
+    let mut status = cluster[2].status(cluster.now);
+    assert_eq!(status.in_one_line(), "degraded: 0 is set up on b outside of flip, and cannot fail over");
+
+    status.items[0].unhealthy_on.push("b".to_owned());
+    assert_eq!(status.in_one_line(), "not served: 0 is set up on b outside of flip, and unhealthy there");
+}
+
+#[test]
+fn no_server_takes_over_beside_a_stray_copy() {
+    let mut cluster = cluster(IsolationPolicy::Keep);
+    host_has(&mut cluster, 1, true);
+    cluster.run(MS(1_000));
+    cluster.kill(0);
+    cluster.run(MS(30_000));
+    assert_eq!(cluster.holders(), [] as [usize; 0]);
+
+    host_has(&mut cluster, 1, false);
+    cluster.run(MS(2_000));
+    assert_eq!(cluster.holders().len(), 1);
 }
 
 /// keepalived has the address, and flip's daemon on its host is stopped or killed.

@@ -376,15 +376,22 @@ fn a_server_that_is_late_itself_blames_no_network() {
 
 #[test]
 fn a_repaired_link_is_found_in_one_round_although_most_neighbours_are_off() {
-    let mut lan = Lan::new(|(_, to, at)| if at < 5000 { to == 254 } else { at >= 60_000 && to == 7 });
-    lan.known = [254, 2, 3, 4, 5, 6, 7].map(ip).to_vec();
-    let repaired_at = START + Duration::from_secs(60);
+    // Only the gateway answers at first, and after the repair only one other neighbour.
+    let repairs: [Answers; 2] = [
+        |(_, to, at)| (to == 254 && at < 5000) || (to == 2 && at >= 60_000),
+        |(_, to, at)| (to == 254 && at < 5000) || (to == 5 && at >= 60_000),
+    ];
+    for answers in repairs {
+        let mut lan = Lan::new(answers);
+        lan.known = [254, 2, 3, 4, 5, 6, 7].map(ip).to_vec();
+        while lan.now < START + Duration::from_secs(60) {
+            lan.step();
+        }
+        assert_eq!(lan.problem(), Some(Problem::CutOff));
 
-    while lan.now < repaired_at {
+        // The round begins, and ends.
         lan.step();
+        lan.step();
+        assert_eq!(lan.problem(), None);
     }
-    assert_eq!(lan.problem(), Some(Problem::CutOff));
-
-    lan.step();
-    assert_eq!(lan.problem(), None);
 }

@@ -64,3 +64,24 @@ async fn a_restart_is_survived_long_after_one_of_three_hosts_has_died() {
     judge.shards(&restarted, 6).await;
     judge.until_even(6, 2).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_host_with_a_state_dir_that_has_long_been_dead_counts_when_it_returns() {
+    let (net, judge, dir) = (network(1), Judge::default(), tempfile::tempdir().unwrap());
+    let with_disk = |n| member(&net, n).state_dir(dir.path());
+    let mut clusters = join_all((1..=3).map(with_disk)).await;
+    judge.shards_on_all(&clusters, 6).await;
+    judge.until_even(6, 3).await;
+
+    clusters.pop();
+    sleep(secs(120)).await;
+    assert_eq!(clusters[0].health().voters, 3);
+
+    clusters.pop();
+    sleep(secs(10)).await;
+    assert_eq!(judge.served(), 0);
+
+    let returned = with_disk(3).join().await.unwrap();
+    judge.shards(&returned, 6).await;
+    judge.until_even(6, 2).await;
+}

@@ -57,6 +57,8 @@ pub(crate) enum VoterMessage {
     /// Like [`Self::Claim`], for items with a `stop_timeout` (R15). An older release cannot read
     /// it, and so grants nothing.
     ClaimWithStop(SetId, DiskId, Option<u64>, Claim, StopTerms),
+    /// Follows each status of a member that has no state dir (V13).
+    Stateless,
 }
 
 /// The terms of a claim for items with a `stop_timeout`.

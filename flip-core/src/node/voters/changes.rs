@@ -92,7 +92,7 @@ impl VoterAgreement {
         let ready = |name: &str| self.ready_voter(base, replica, name);
         let ready_and_staying = |name: &str| if is_staying(base, name) { ready(name) } else { None };
 
-        if let Some(next) = goal.hand_over(&set.voters, |name| presence(base, name), ready) {
+        if let Some(next) = self.hand_over(base, set, ready) {
             // A voter that is leaving need not share this goal: it will not propose to undo the
             // change, and with a full disk it may never get the goal.
             let is_supported =

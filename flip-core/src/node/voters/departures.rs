@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use super::{POLL_INTERVAL, VoterAgreement};
 use crate::base::limits::MAX_AUTO_VOTERS;
-use crate::base::voter_set::VoterSet;
+use crate::base::voter_set::{Voter, VoterSet};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
@@ -40,12 +40,11 @@ pub(super) fn presence(base: &LowerLayers, name: &str) -> Presence {
         return if members.is_gone(server) { Presence::Down } else { Presence::Staying };
     }
 
-    if members.is_due_for_removal(cx, server) {
-        Presence::Gone
-    } else if members.has_left(server) {
-        Presence::Leaving
+    let is_overdue = members.is_due_for_removal(cx, server);
+    if members.has_left(server) {
+        if is_overdue { Presence::Left } else { Presence::Leaving }
     } else if members.is_gone(server) {
-        Presence::Down
+        if is_overdue { Presence::Dead } else { Presence::Down }
     } else if gossip.is_departing(cx, members, server) {
         // Only the member itself knows that, and proposes the set without its seat.
         if server == cx.config.me && cx.is_stateless { Presence::LeavingForGood } else { Presence::Leaving }
@@ -59,6 +58,23 @@ pub(super) fn is_staying(base: &LowerLayers, name: &str) -> bool {
 }
 
 impl VoterAgreement {
+    /// Returns the voters after a hand-over of the seats in `set`; none if none is due.
+    pub(super) fn hand_over(
+        &self,
+        base: &LowerLayers,
+        set: &VoterSet,
+        ready: impl Fn(&str) -> Option<Voter>,
+    ) -> Option<Vec<Voter>> {
+        let is_stateless = |name: &str| {
+            if name == base.cx.config.my().id {
+                base.cx.is_stateless
+            } else {
+                self.peers.get(name).is_some_and(|peer| peer.is_stateless)
+            }
+        };
+        self.goal.as_ref()?.hand_over(&set.voters, |name| presence(base, name), ready, is_stateless)
+    }
+
     /// Asks for the statuses that a hand-over needs, and removes members that have stayed away.
     pub(super) fn check_departures(&mut self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
         let forget_after = base.cx.config.forget_after;

@@ -287,6 +287,7 @@ impl VoterAgreement {
             VoterMessage::MinToken(token) => self.on_min_token(base, replica, token),
             VoterMessage::Yielded(set) => self.on_yielded(replica, &set),
             VoterMessage::Abstention => self.on_abstention(base, replica, from),
+            VoterMessage::Stateless => self.on_stateless(base, from),
             VoterMessage::Renew(set, disk, renewal) => {
                 if self.may_grant(base, replica, from, set, disk) {
                     base.leases.grant_renewal(&mut base.cx, &mut base.members, from, &renewal);

@@ -24,6 +24,8 @@ pub(super) struct PeerRecord {
     pub(super) seen: Option<(DiskId, u64)>,
     /// True if it has said in its present session that it refuses to vote.
     pub(super) abstains: bool,
+    /// True if it has said in its present session that it has no state dir.
+    pub(super) is_stateless: bool,
     /// The host from which its last status came.
     host: Option<PeerHost>,
     /// The parts that have arrived of its latest long message.
@@ -71,6 +73,7 @@ impl VoterAgreement {
         if let Some(peer) = self.peers.get_mut(name) {
             peer.status = None;
             peer.abstains = false;
+            peer.is_stateless = false;
         }
     }
 

@@ -12,11 +12,18 @@ pub(super) fn abstains(replica: &ReplicaManager) -> bool {
 }
 
 impl VoterAgreement {
-    /// Tells a server if this one abstains, after each status message.
-    pub(super) fn send_abstention(base: &mut LowerLayers, replica: &ReplicaManager, to: usize) {
+    /// Tells a server, after each status message, if this one abstains or has no state dir.
+    pub(super) fn send_seating_terms(base: &mut LowerLayers, replica: &ReplicaManager, to: usize) {
         if abstains(replica) {
             base.cx.send_to_voter(to, &VoterMessage::Abstention);
         }
+        if base.cx.is_stateless {
+            base.cx.send_to_voter(to, &VoterMessage::Stateless);
+        }
+    }
+
+    pub(super) fn on_stateless(&mut self, base: &LowerLayers, from: usize) {
+        self.peers.entry(base.cx.config.servers[from].id.clone()).or_default().is_stateless = true;
     }
 
     pub(super) fn on_abstention(&mut self, base: &LowerLayers, replica: &ReplicaManager, from: usize) {

@@ -38,7 +38,7 @@ impl VoterAgreement {
         let status = self.status_for(base, replica, to);
         base.cx.send_to_voter(to, &VoterMessage::Status { status, want: false });
         Self::send_min_token(base, to);
-        Self::send_abstention(base, replica, to);
+        Self::send_seating_terms(base, replica, to);
     }
 
     /// Sends this node's status to a server, and asks for that server's status in return.
@@ -46,7 +46,7 @@ impl VoterAgreement {
         let status = self.status_for(base, replica, to);
         base.cx.send_to_voter(to, &VoterMessage::Status { status, want: true });
         Self::send_min_token(base, to);
-        Self::send_abstention(base, replica, to);
+        Self::send_seating_terms(base, replica, to);
     }
 
     /// Returns this node's status for one receiver. It includes what this node has seen of that

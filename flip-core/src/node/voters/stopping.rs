@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use super::VoterAgreement;
-use super::departures::{is_staying, presence};
+use super::departures::is_staying;
 use crate::base::voter_set::{DiskId, Voter, VoterSet, is_majority};
 use crate::config::Model;
 use crate::node::items::base::LowerLayers;
@@ -124,9 +124,7 @@ impl VoterAgreement {
         set: &VoterSet,
     ) -> bool {
         let soon_ready = |name: &str| self.prospective_voter(base, name);
-        if let Some(goal) = &self.goal
-            && goal.hand_over(&set.voters, |name| presence(base, name), soon_ready).is_some()
-        {
+        if self.hand_over(base, set, soon_ready).is_some() {
             return true;
         }
 

@@ -5,8 +5,11 @@
 //! 2. If the number of voters follows that of the members, unfilled seats above three are given up.
 //! 3. If a voter is stopping, all seats of voters that do not stay are given up, provided that this
 //!    lowers the quorum.
-//! 4. The seats of voters that stop without a state dir, or have been away for long, are given up
-//!    in any case.
+//! 4. The seats of voters that stop without a state dir, or stopped long ago, are given up in any
+//!    case.
+//! 5. So are the seats of voters that died long ago, but only if the others have no state dir. Such
+//!    voters lose their disk with each crash, and could not be seated again beside an empty seat.
+//!    Voters with a state dir come back, and the dead one may be needed when another is down.
 //!
 //! All these seats change at once, so that a server that stops waits for one lease, however many
 //! stop with it. Leases are safe whatever the size of a change, because they need a majority of
@@ -30,10 +33,12 @@ pub(crate) enum Presence {
     Leaving,
     /// It is stopping without a state dir, so it can never vote as this voter again.
     LeavingForGood,
+    /// It shut down cleanly more than `forget_after` ago.
+    Left,
     /// It was declared down, and may be back soon.
     Down,
-    /// It has left or died more than `forget_after` ago.
-    Gone,
+    /// It has been down for `forget_after`.
+    Dead,
 }
 
 impl Presence {
@@ -54,6 +59,7 @@ impl VoterGoal {
         current: &[Voter],
         presence: impl Fn(&str) -> Presence,
         ready: impl Fn(&str) -> Option<Voter>,
+        is_stateless: impl Fn(&str) -> bool,
     ) -> Option<Vec<Voter>> {
         let stays = |name: &str| presence(name) == Presence::Staying;
 
@@ -67,7 +73,10 @@ impl VoterGoal {
         if is_planned && majority(count_staying(&next, &presence)) < majority(next.len()) {
             next.retain(|voter| stays(&voter.name));
         }
-        next.retain(|voter| !matches!(presence(&voter.name), Presence::LeavingForGood | Presence::Gone));
+        next.retain(|voter| !matches!(presence(&voter.name), Presence::LeavingForGood | Presence::Left));
+        if next.iter().filter(|voter| stays(&voter.name)).all(|voter| is_stateless(&voter.name)) {
+            next.retain(|voter| presence(&voter.name) != Presence::Dead);
+        }
 
         // `is_majority` counts a voter only if the closure returns the disk with which that voter
         // got its seat.
@@ -116,7 +125,7 @@ impl VoterGoal {
             Presence::Staying => false,
             Presence::Down => !is_required,
             Presence::Leaving if is_required => count_staying(next, &presence) < AUTO_VOTER_TARGET,
-            Presence::Leaving | Presence::LeavingForGood | Presence::Gone => true,
+            Presence::Leaving | Presence::LeavingForGood | Presence::Left | Presence::Dead => true,
         }
     }
 
@@ -129,7 +138,7 @@ impl VoterGoal {
         let may_go = |voter: &Voter| match presence(&voter.name) {
             Presence::Staying => false,
             Presence::Leaving | Presence::Down => lowers_quorum && !self.voters.contains(&voter.name),
-            Presence::LeavingForGood | Presence::Gone => true,
+            Presence::LeavingForGood | Presence::Left | Presence::Dead => true,
         };
         while next.len() > AUTO_VOTER_TARGET
             && let Some(seat) = next.iter().position(may_go)
@@ -157,8 +166,8 @@ mod tests {
     #[test]
     fn seats_go_to_spares_and_are_given_up_after_a_planned_stop_or_a_long_absence() {
         // The voters, the spares, who must vote, the presence of a, b, c and so on, the voters
-        // afterwards. Presence: staying (.), and not ready (?), leaving (l), for good (g),
-        // down (d), gone (D).
+        // afterwards. Presence: staying (.), and not ready (?), and without a state dir (s),
+        // leaving (l), for good (g), left (L), down (d), dead (D).
         let table = [
             ("abc", "d", "", "....", None),
             ("abc", "d", "", "l...", Some("dbc")),
@@ -181,8 +190,13 @@ mod tests {
             ("abc", "d", "a", "d...", None),
             ("abc", "", "", "d..", None),
             ("abc", "d", "", "D...", Some("dbc")),
-            ("abc", "", "", "D..", Some("bc")),
-            ("abcde", "", "", "DD...", Some("cde")),
+            ("abc", "", "", "L..", Some("bc")),
+            ("abc", "", "", "D..", None),
+            ("abc", "", "", "Ds.", None),
+            ("abc", "", "", "Dss", Some("bc")),
+            ("abc", "", "", "dss", None),
+            ("abcde", "", "", "DD...", None),
+            ("abcde", "", "", "DDsss", Some("cde")),
             ("abc", "d", "a", "l...", Some("dbc")),
             ("abcde", "f", "a", "l.....", None),
             ("abcde", "f", "a", "D.....", Some("fbcde")),
@@ -203,7 +217,8 @@ mod tests {
             ("abcde", "dd...", Some("cde")),
             ("abcde", "ddd..", Some("cde")),
             ("bcde", "Dd...", Some("cde")),
-            ("cde", "DDD..", Some("de")),
+            ("cde", "DDD..", None),
+            ("cde", "DDDss", Some("de")),
         ];
         for (current, states, next) in table {
             assert_eq!(hand_over(&goal, current, states), next.map(String::from), "{current} with {states}");
@@ -217,12 +232,13 @@ mod tests {
             b'l' => Presence::Leaving,
             b'g' => Presence::LeavingForGood,
             b'd' => Presence::Down,
-            b'D' => Presence::Gone,
+            b'L' => Presence::Left,
+            b'D' => Presence::Dead,
             _ => Presence::Staying,
         };
-        let ready = |name: &str| matches!(state(name), b'.' | b'l').then(|| voters(name).remove(0));
+        let ready = |name: &str| matches!(state(name), b'.' | b's' | b'l').then(|| voters(name).remove(0));
 
-        let next = goal.hand_over(&voters(current), presence, ready)?;
+        let next = goal.hand_over(&voters(current), presence, ready, |name| state(name) == b's')?;
         Some(next.into_iter().map(|voter| voter.name).collect())
     }
 }

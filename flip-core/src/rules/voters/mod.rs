@@ -28,7 +28,7 @@
 //! | V10 gate | A founding needs a vote of the seeds. A first start, a force and a recovery differ in who may be left out. | [`gate`], `node::discovery::gate` |
 //! | V11 tokens | A holder begins with a fencing token that a quorum has accepted as the highest for the item. | `rules::lease::token` |
 //! | V12 goal | Edits only say who is to vote. A step adds, removes or swaps one voter, but an autoscaled set goes from one to three to five. Spares that serve items come first, and are spread over zones or subnets. | [`goal`], [`spread`] |
-//! | V13 hand-over | A removed voter stays until a set without it is settled. Spares replace voters that are down, and with `forget_after` those that stop. A voter without a state dir gives up its seat as it stops, and any other after `forget_after`. | [`handover`] |
+//! | V13 hand-over | A removed voter stays until a set without it is settled. Spares replace voters that are down, and with `forget_after` those that stop. A voter without a state dir gives up its seat as it stops, and any other that stops after `forget_after`. A dead one loses it then only if the others have no state dir. | [`handover`] |
 //! | V14 forgetting | With `forget_after`, the first voter removes members that stay away and have no seat. | `node::replica::forgetting` |
 //! | V15 keys | Concurrent edits of different keys of an entry all count. | `catalog::patches` |
 //! | V16 answers | An answer counts only for the request whose number it repeats. | `node::replica::exchange` |

@@ -388,3 +388,18 @@ fn a_new_item_of_the_library_waits_beside_a_full_disk_and_a_cut() {
     let excuses = excuses_of(plan, steps);
     assert!(excuses.iter().any(|excuse| excuse.starts_with("a new item")), "{excuses:?}");
 }
+
+/// A pod restarts with the next release, and its entry still lists the system that is replaced.
+#[test]
+fn a_process_takes_no_item_of_a_system_that_it_has_not_declared() {
+    let plan = OrchestratorPlan { seed: 92_000_218, shards: 65, ..plan(Workload::StatefulSet, 6) };
+    let steps = vec![
+        (Step::Rest, 225),
+        (Step::Upgrade { surge: false, pause_ms: 282 }, 751),
+        (Step::Rest, 0),
+        (Step::CutLinks { at: 283, to: Some(3_530_059_543), ms: 113_031 }, 0),
+        (Step::Rest, 2452),
+        (Step::Upgrade { surge: true, pause_ms: 691 }, 5917),
+    ];
+    excuses_of(plan, steps);
+}

@@ -7,7 +7,7 @@ use rand::RngExt;
 
 use super::force::Force;
 use super::network::{ConnectionPurpose, PacketKind};
-use super::program::{DECLARATION_REQUEST, Role, WARM_UP_REQUEST};
+use super::program::{DECLARATION_REQUEST, WARM_UP_REQUEST};
 use super::services::CheckFailure;
 use super::{Exit, Fleet, Observation, ObservedHook, RunEvent};
 use crate::base::event::Event;
@@ -82,7 +82,7 @@ impl Fleet {
                 self.machines[at].config = Some(config);
                 self.machines[at].invalidate_owners();
                 self.watch_interfaces(at);
-                if self.machines[at].program.as_ref().is_some_and(|program| program.role != Role::Worker) {
+                if self.machines[at].program.is_some() {
                     self.schedule_in_run(at, Duration::ZERO, RunEvent::ReportMissingHandlers);
                 }
             }
@@ -202,8 +202,9 @@ impl Fleet {
         let is_leased = entry.policy.isolated == IsolationPolicy::Drop
             && config.systems[call.item.system].kind == SystemKind::Shard;
 
+        let system = &config.systems[call.item.system].name;
         let cannot_run =
-            machine.program.as_ref().is_some_and(|it| it.role != Role::Worker || token.is_none());
+            machine.program.as_ref().is_some_and(|it| !it.has_handler(system) || token.is_none());
         if call.action == HookAction::Alive && (cannot_run || !machine.services.can_bring_up(entry)) {
             let why =
                 if cannot_run { "there is no handler, or no fencing token for it" } else { "bad interface" };

@@ -2,7 +2,6 @@
 //! serves their items. This is the counterpart of the agent in flip-cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::files::{LEADER, SYSTEM};
@@ -115,6 +114,10 @@ impl Program {
         self.systems.len()
     }
 
+    pub(super) fn has_handler(&self, system: &str) -> bool {
+        self.role == Role::Worker && self.systems.iter().any(|it| it.name == system)
+    }
+
     pub(super) const fn has_declared_all(&self) -> bool {
         self.declared == self.systems.len()
     }
@@ -178,17 +181,14 @@ impl Fleet {
         self.feed(at, NodeInput::Declares(ProgramSystems(systems)));
     }
 
-    /// Tells the node of an observer that it has no handler. Its entry may list the systems of an
-    /// earlier process with its id.
+    /// Tells the node of a program for which systems it has no handler. Its entry may list the
+    /// systems of an earlier process with its id.
     pub(super) fn report_missing_handlers(&mut self, at: usize) {
         let Machine { program: Some(program), config: Some(config), .. } = &self.machines[at] else { return };
-        if program.role == Role::Worker {
-            return;
-        }
+        let listed = config.my().systems.iter().map(|system| &config.systems[*system].name);
+        let missing: Vec<_> = listed.filter(|system| !program.has_handler(system)).cloned().collect();
 
-        let config = Arc::clone(config);
-        for &system in &config.my().systems {
-            let system = config.systems[system].name.clone();
+        for system in missing {
             let fault = Some(SystemFault { problem: "no handler".into(), may_recur: false });
             self.feed(at, NodeInput::Serves { system, fault });
         }

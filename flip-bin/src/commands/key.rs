@@ -29,10 +29,7 @@ pub fn run(command: KeyCommand) -> Outcome {
             let path = force.append_query(&format!("/v1/keys/{:02x}/use", key.0));
             send_command(&daemon, Method::POST, &path, None, REQUEST_TIMEOUT)
         }
-        KeyCommand::Remove(KeyIdArgs { key, force, daemon }) => {
-            let path = force.append_query(&format!("/v1/keys/{:02x}", key.0));
-            send_command(&daemon, Method::DELETE, &path, None, REQUEST_TIMEOUT)
-        }
+        KeyCommand::Remove(args) => remove(&args),
     }
 }
 
@@ -66,6 +63,25 @@ fn add(args: KeyAddArgs) -> Outcome {
     // The operator has to put the key into the config, or a server that starts without its state
     // dir can never join again. It is printed alone, so that the output is a key file.
     print_line(&String::from(key))
+}
+
+fn remove(args: &KeyIdArgs) -> Outcome {
+    let id = to_hex(&[args.key.0]);
+    let status: Status = ApiClient::from_args(&args.daemon)?.get("/v1/status")?;
+    let is_in_file = status.keys.iter().any(|key| key.id == id && key.in_config);
+
+    let path = args.force.append_query(&format!("/v1/keys/{id}"));
+    let code = send_command(&args.daemon, Method::DELETE, &path, None, REQUEST_TIMEOUT)?;
+    if is_in_file {
+        writeln!(
+            io::stderr(),
+            "warning: the key file of {} had key {id} at the last start or reload. A new server, or one with an \
+             empty state directory, cannot join with that file. Put the active key into the key file of each \
+             server, or undo this with `flip key add config`",
+            status.node
+        )?;
+    }
+    Ok(code)
 }
 
 /// Generates a key whose id differs from those of `keys`. An id has only one byte.

@@ -17,7 +17,6 @@ use crate::catalog::{Catalog, LocalSettings};
 use crate::config::privileges::PrivilegePlan;
 use crate::config::scripts::ScriptRules;
 use crate::config::{Config, Model};
-use crate::interface::StateWrite;
 use crate::node::Node;
 use crate::node::channel::ctx::Ctx;
 use crate::node::discovery::Discovery;
@@ -243,7 +242,7 @@ impl NodeParts {
         let swim = Swim::new(me, &config.timing, full_mesh, StdRng::from_seed(rng.random()));
         let ring = StoredKeys::ring_for(stored_keys.clone(), &config.key);
         let keys = StoredKeys::new(&config.key, ring.clone());
-        let seals = PacketSealer::for_model(Arc::clone(&config), ring, rng.next_u64());
+        let seals = PacketSealer::for_model(Arc::clone(&config), ring.clone(), rng.next_u64());
 
         let leases = NodeLeases::new(&config, rng.next_u64(), now);
         let mut items = Items::new(&config, scale, now);
@@ -257,9 +256,12 @@ impl NodeParts {
         // A node of the library may have found an older key in its state dir. That key is dropped
         // once the node has a quorum and no server uses it; a timer repeats the check.
         cx.drop_former_secret(members.has_quorum);
-        if stored_keys.is_none_or(|stored| stored != keys) {
-            // The next start needs this key if the config has another one by then.
-            cx.emit(StateWrite::Keys(keys));
+        // A first ring waits for `note_shared_ring`. With `also_accept`, the state dir may have a
+        // former secret, which this node was not given.
+        cx.channel.keys.is_stored = stored_keys.as_ref() == Some(&keys);
+        let has_older_ring = stored_keys.is_some() || cx.config.accepted_key.is_some();
+        if has_older_ring && !cx.channel.keys.is_stored {
+            cx.store_ring(ring);
         }
 
         let mut base = LowerLayers { cx, members, gossip, leases };

@@ -40,7 +40,7 @@ fn keys_are_changed_while_all_run() {
     Outcome::from(same.wait_with_output().unwrap()).exits(1).warns("already exists");
 
     key(&local, 1, &["use", &new]).ok();
-    key(&local, 2, &["remove", &old]).ok();
+    key(&local, 2, &["remove", &old]).ok().warns(&format!("the key file of c had key {old}"));
     let table = key(&local, 0, &["list"]).ok().stdout;
     assert_eq!(table, format!("KEY  USE     CONFIG  KNOWN TO\n{new}   active  no      all\n"));
 

@@ -37,11 +37,13 @@ pub(crate) struct KeyDistribution {
     /// The keys that each server announced.
     pub(crate) peer_keys: SortedMap<usize, KeyIds>,
     pub(crate) change: Option<RingChange>,
+    /// True once the state dir has the ring.
+    pub(crate) is_stored: bool,
 }
 
 impl KeyDistribution {
     pub(crate) fn reindex(&mut self, to: &IndexMap) {
-        let Self { peer_keys, change: _ } = self;
+        let Self { peer_keys, change: _, is_stored: _ } = self;
         to.map_of_servers(peer_keys);
     }
 }
@@ -137,12 +139,25 @@ impl Ctx {
 
     /// Replaces the ring. The new one is on the disk before any other server learns about it.
     pub(crate) fn adopt_ring(&mut self, ring: KeyRing) {
-        let stored = StoredKeys::new(&self.config.key, ring.clone());
-        self.emit(StateWrite::Keys(stored));
+        self.store_ring(ring.clone());
         self.event(Event::KeysChanged { ids: ring.ids().collect(), active: ring.active() });
         self.channel.seals.set_ring(ring);
         // A server that has not learned about the change may still use a removed key.
         self.timers.set(NodeTimer::RetireKeys, self.now + limits::KEY_GRACE_PERIOD);
+    }
+
+    /// Stores the ring when another server first proves that it has one of its keys. A later start
+    /// needs that key even if the config has another one by then. Before, the key of the config may
+    /// be a mistake, which would outrank the cluster's key once the file is corrected.
+    pub(crate) fn note_shared_ring(&mut self) {
+        if !self.channel.keys.is_stored {
+            self.store_ring(self.channel.seals.ring().clone());
+        }
+    }
+
+    pub(crate) fn store_ring(&mut self, ring: KeyRing) {
+        self.channel.keys.is_stored = true;
+        self.emit(StateWrite::Keys(StoredKeys::new(&self.config.key, ring)));
     }
 
     /// Returns the keys, and which servers are known to have each of them.

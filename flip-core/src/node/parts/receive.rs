@@ -144,6 +144,8 @@ impl NodeParts {
             return false;
         }
 
+        cx.note_shared_ring();
+
         // A new process runs under that server's id, so its keys, its catalog and its status as a
         // voter are unknown again.
         cx.channel.keys.peer_keys.remove(&server);

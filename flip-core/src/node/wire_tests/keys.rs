@@ -161,3 +161,24 @@ fn a_key_that_somebody_lacks_is_not_used() {
     lan.heal();
     assert!(lan.command(2, Command::KeyUse { id: key_id(&NEW) }).is_ok());
 }
+
+/// The server c was set up with a key of its own, and then gets the cluster's key file.
+#[test]
+fn the_key_of_a_server_that_has_never_met_another_yields_to_its_file() {
+    let right = testing::config("abc", "c");
+    let mistaken = Config { key: NEW.clone(), ..right.clone() };
+    let mut lan =
+        TestCluster::from_configs([testing::config("abc", "a"), testing::config("abc", "b"), mistaken]);
+    lan.run(5 * SECOND);
+    assert!(lan[0].has_quorum() && !lan[2].has_quorum());
+
+    lan.hosts[2].config = Some(right.clone());
+    lan.restore(2);
+    lan.handle(2, NodeInput::Timeout);
+    lan.run(5 * SECOND);
+
+    assert!(lan[2].has_quorum());
+    for node in lan.nodes() {
+        assert_eq!(*ring(node), KeyRing::new(right.key.clone()));
+    }
+}

@@ -133,7 +133,8 @@ impl ReplicaManager {
             return self.finish_answer(base, pending, HostFindings::default());
         }
 
-        pending.trial = Trial::plan(base, items, &config, &pending.inspected);
+        let retained = self.replica.retained_privileges.as_ref();
+        pending.trial = Trial::plan(base, items, &config, &pending.inspected, retained);
         let inspection = HostInspection {
             config,
             items: pending.inspected.clone(),

@@ -97,6 +97,25 @@ fn a_new_check_is_refused_only_if_it_passes_on_no_server_that_runs_it() {
     }
 }
 
+/// The daemons have dropped their privileges, because their config ran no program.
+#[test]
+fn a_first_program_is_not_judged_without_the_privileges_that_it_will_have() {
+    let mut cluster = started("keep", &[]);
+    for machine in &mut cluster.machines {
+        let check = CheckRef { system: 0, item: None, check: 0 };
+        machine.services.failing_checks.insert(check, CheckFailure::Refused);
+    }
+    let mut set_check = |check: Value| {
+        let command = edit(json!({"change_system": {"name": "ip", "change": {"checks": [check]}}}));
+        cluster.change(VOTER, command, verified())
+    };
+
+    assert!(set_check(json!({"type": "tcp", "port": 81})).unwrap_err().starts_with("nothing was changed"));
+    let answer =
+        set_check(json!({"type": "exec", "command": ["/usr/bin/killall", "-0", "dnsmasq"]})).unwrap();
+    assert!(answer.contains("restart flip on a and b"), "{answer}");
+}
+
 #[test]
 fn an_address_in_use_is_refused_for_a_working_group_and_a_warning_for_a_new_item() {
     let mut cluster = started("keep", &[]);

@@ -3,6 +3,9 @@
 //!
 //! A check that fails speaks against a change only for an item that is served now. Any other item
 //! may have no working service yet, so that is only a warning.
+//!
+//! A daemon that has to restart for the change runs no program, because the program would lack
+//! privileges that it gets after the restart. The answer to the change asks for that restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,7 +15,8 @@ use crate::base::id::{CheckRef, ItemRef};
 use crate::base::limits::MAX_CONCURRENT_CHECKS;
 use crate::base::sorted_map::SortedMap;
 use crate::config::checks::PassesOn;
-use crate::config::{Check, Model};
+use crate::config::privileges::PrivilegePlan;
+use crate::config::{Check, CheckKind, Model};
 use crate::interface::HostProblem;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -39,8 +43,17 @@ enum FailureMeaning {
 }
 
 impl Trial {
-    pub(super) fn plan(base: &LowerLayers, items: &Items, proposed: &Model, inspected: &[ItemRef]) -> Self {
+    /// `retained` are the privileges that this daemon has kept.
+    pub(super) fn plan(
+        base: &LowerLayers,
+        items: &Items,
+        proposed: &Model,
+        inspected: &[ItemRef],
+        retained: Option<&PrivilegePlan>,
+    ) -> Self {
         let running = RunningItems::new(base, proposed);
+        let needs_restart =
+            retained.is_some_and(|it| it.describe_missing(&proposed.privilege_plan()).is_some());
         let mut trial = Self::default();
 
         // The items of a pool are what its source says, whether they work or not.
@@ -49,7 +62,10 @@ impl Trial {
             trial.addresses.extend(new_addresses.map(|address| (at, address)));
 
             for (position, check) in new_checks(base, proposed, at) {
-                trial.plan_check(&running, items, at, position, check);
+                let may_run_program = matches!(check.kind, CheckKind::Exec { .. } | CheckKind::Lua { .. });
+                if !(needs_restart && may_run_program) {
+                    trial.plan_check(&running, items, at, position, check);
+                }
             }
         }
 

@@ -208,6 +208,31 @@ impl LocalSettings {
         self.interface == other.interface && self.scripts == other.scripts
     }
 
+    /// Returns whether other settings give the same config from any catalog.
+    pub(crate) fn is_same_for_config(&self, other: &Self) -> bool {
+        let Self {
+            id,
+            key,
+            top_level_keys,
+            address_change,
+            resolved_hosts,
+            interface: _,
+            scripts: _,
+            // `compose` reads none of these.
+            joins: _,
+            merges: _,
+            keys_at_start: _,
+            seed_addresses: _,
+            seeds: _,
+            bootstrap: _,
+            library: _,
+        } = other;
+
+        self.is_same_for_items(other)
+            && (&self.id, &self.key, &self.top_level_keys) == (id, key, top_level_keys)
+            && (&self.address_change, &self.resolved_hosts) == (address_change, resolved_hosts)
+    }
+
     /// Returns whether the others may look for this server at another address than it has.
     pub(crate) const fn has_moved(&self) -> bool {
         self.address_change.is_some()

@@ -201,13 +201,13 @@ pub(super) fn check_host_names(
     wanted: &Model,
     change: &RequestedChange,
 ) -> Result<(), String> {
-    let Some(name) = new_host_name(wanted, change) else { return Ok(()) };
-
     let mut older = base.members.up_others(&base.cx);
     older.retain(|server| base.members.may_lack_catalog_features(*server));
     if older.is_empty() {
         return Ok(());
     }
+    // This parses a whole file, so it comes second.
+    let Some(name) = new_host_name(wanted, change) else { return Ok(()) };
 
     let ids = join_names(&base.cx.ids(&older));
     let run = pluralize(older.len(), "runs", "run");

@@ -7,6 +7,7 @@ mod leases;
 mod names;
 mod pairs;
 mod places;
+mod reloads;
 mod restarts;
 mod returns;
 

@@ -246,10 +246,12 @@ impl Replica {
         }
 
         // With the same local settings, the present config is updated for the changed keys.
-        // Otherwise the config is composed from scratch.
-        let composed = match (&staged.local, self.applier.composed()) {
-            (None, Some(composed)) => composed.after(&self.catalog, &self.local, changes.keys()),
-            (local, _) => ComposedModel::new(&self.catalog, local.as_ref().unwrap_or(&self.local)),
+        // Otherwise the config is composed from scratch. Each reload brings its local settings, but
+        // few change them.
+        let local = staged.local.as_ref().unwrap_or(&self.local);
+        let composed = match self.applier.composed().filter(|_| local.is_same_for_config(&self.local)) {
+            Some(composed) => composed.after(&self.catalog, local, changes.keys()),
+            None => ComposedModel::new(&self.catalog, local),
         };
         let mut composed = composed.map_err(|invalid| invalid.to_string())?;
 

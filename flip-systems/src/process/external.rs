@@ -1,8 +1,8 @@
 //! Runs programs for checks, hooks and `notify`. A program succeeds if it exits with code 0.
 //!
 //! The entry point is `run`. This layer turns the outcome into one line for the operator, which
-//! quotes the end of the program's output. It also refuses to start a program whose previous run
-//! was killed but has not exited (the module `stuck_processes`). `run` has no time limit, so
+//! quotes the end of the program's output. It also waits for a previous run of the program that was
+//! killed but has not exited (the module `stuck_processes`). `run` has no time limit, so
 //! callers wrap it in `with_timeout`.
 
 use std::os::unix::process::ExitStatusExt as _;
@@ -13,17 +13,22 @@ use std::time::Duration;
 
 use flip_core::CheckFault;
 use flip_core::internal::text::one_line;
-use rustix::process::Pid;
 use tokio::process::Command;
 
 use crate::process::runner::{self, RunError, RunOptions};
-use crate::process::{spawn_error, stuck_processes};
+use crate::process::spawn_error;
+use crate::process::stuck_processes::{self, GroupState};
 use flip_runtime::os::lock;
 
 /// How many bytes at the end of the output are searched for a reason.
 const STDERR_TAIL_BYTES: usize = 4096;
 /// See [`RunOptions::drain_timeout`].
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The first and the longest pause between two looks at a killed run. Its processes are not all
+/// children of this one, so their end sends no signal.
+const MIN_EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_EXIT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The exit code of `env` and of shells for a program that is not there.
 const EXIT_NOT_FOUND: i32 = 127;
@@ -64,8 +69,7 @@ pub(crate) async fn with_timeout<T>(
 ///
 /// # Errors
 /// One line for the operator, with that last line. [`CheckFault::NotAsked`], which means
-/// inconclusive, if the program does not start: its file is at fault, or this machine is too busy
-/// or has no room for another process.
+/// inconclusive, if the program does not start: its file is at fault, or this machine has no room for another process.
 pub(crate) async fn run(
     command: &str,
     args: &[String],
@@ -86,9 +90,7 @@ pub(crate) async fn run_with_stdout(
     input: &str,
 ) -> Result<Option<String>, CheckFault> {
     let key = run_key(command, args, environment);
-    if let Some(group) = stuck_processes::surviving_group(&key) {
-        return Err(still_running_fault(command, group).await);
-    }
+    wait_for_killed_run(command, &key).await?;
 
     let mut process = Command::new(command);
     process.env_remove(TOKEN_VARIABLE);
@@ -143,22 +145,28 @@ fn run_key(command: &str, args: &[String], environment: &[(&'static str, String)
     format!("{command} {args:?} {variables:?}")
 }
 
-/// Returns the fault for a program that is not started because its last run was killed and has not
-/// exited yet. A hanging disk counts as a failure, whereas a busy server only makes the run
-/// inconclusive (`NotAsked`).
-async fn still_running_fault(command: &str, group: Pid) -> CheckFault {
-    let in_disk_sleep = tokio::task::spawn_blocking(move || stuck_processes::is_in_disk_sleep(group)).await;
-    if in_disk_sleep.unwrap_or(false) {
-        // Another run would hang as well.
-        return CheckFault::Failed(format!(
-            "cannot run {command}: the previous run is blocked on an unresponsive disk or network file system"
-        ));
-    }
+/// Waits until the last run of a program has exited, if it was killed. A check whose `timeout`
+/// equals its `interval` begins just as its last run is killed.
+///
+/// # Errors
+/// If that run hangs on a disk: another one would hang as well.
+async fn wait_for_killed_run(command: &str, key: &str) -> Result<(), CheckFault> {
+    let mut pause = MIN_EXIT_POLL_INTERVAL;
+    while stuck_processes::surviving_group(key).is_some() {
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(MAX_EXIT_POLL_INTERVAL);
 
-    CheckFault::NotAsked(format!(
-        "cannot run {command}: the previous run was killed but has not exited yet, because this server is \
-         too busy"
-    ))
+        let Some(group) = stuck_processes::surviving_group(key) else { break };
+        match tokio::task::spawn_blocking(move || stuck_processes::state_of(group)).await {
+            Ok(GroupState::DiskSleep) => {
+                let why = "the previous run is blocked on an unresponsive disk or network file system";
+                return Err(CheckFault::Failed(format!("cannot run {command}: {why}")));
+            }
+            Ok(GroupState::Zombies) => break,
+            Ok(GroupState::Exiting) | Err(_) => {}
+        }
+    }
+    Ok(())
 }
 
 /// The end of what a program has written to one of its outputs.
@@ -189,22 +197,24 @@ pub(crate) fn last_line(output: &[u8]) -> Option<String> {
 mod tests {
     use std::os::unix::process::CommandExt as _;
 
+    use rustix::process::Pid;
+
     use super::*;
 
-    #[test]
+    #[tokio::test]
     #[ignore = "system"]
-    fn a_busy_server_says_nothing_about_the_service() {
+    async fn a_run_waits_for_the_killed_one_within_its_own_timeout() {
         let command = "/bin/true";
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let run = || runtime.block_on(run(command, &[], &[], ""));
+        let run_within = |limit| with_timeout(limit, "too slow", run(command, &[], &[], ""));
         // It stands for a killed one that gets no processor time.
         let mut last = std::process::Command::new("sleep").arg("60").process_group(0).spawn().unwrap();
         stuck_processes::record(run_key(command, &[], &[]), Pid::from_child(&last));
-        let Err(CheckFault::NotAsked(why)) = run() else { panic!("it is not started twice") };
-        assert!(why.contains("too busy"), "{why}");
+        assert_eq!(run_within(Duration::from_millis(100)).await, Err("too slow".to_owned()));
+
+        // It stays a zombie meanwhile, as under an init that reaps nothing.
         last.kill().unwrap();
+        assert_eq!(run_within(Duration::from_secs(30)).await, Ok(Ok(None)));
         last.wait().unwrap();
-        assert_eq!(run(), Ok(None));
     }
 
     #[tokio::test]

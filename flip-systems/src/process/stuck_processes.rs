@@ -34,14 +34,32 @@ pub(crate) fn surviving_group(key: &str) -> Option<Pid> {
     Some(group)
 }
 
-/// Returns whether a process of this group waits for a disk or a network file system. If not, a
-/// killed one only needs CPU time to exit. This reads all of `/proc`, so do not call it on the
-/// thread of a loop.
-pub(crate) fn is_in_disk_sleep(group: Pid) -> bool {
-    let Ok(processes) = std::fs::read_dir("/proc") else { return false };
-    let stats = processes.flatten().filter_map(|process| std::fs::read(process.path().join("stat")).ok());
-    let mut states = stats.filter_map(|stat| parse_state_and_pgid(&String::from_utf8_lossy(&stat)));
-    states.any(|(state, pgid)| state == 'D' && pgid == group.as_raw_nonzero().get())
+/// Why a killed process group still exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum GroupState {
+    /// One of its processes waits for a disk or a network file system.
+    DiskSleep,
+    /// Its processes only need CPU time to exit.
+    Exiting,
+    /// All have exited, and their parents have not reaped them.
+    Zombies,
+}
+
+/// This reads all of `/proc`, so do not call it on the thread of a loop.
+pub(crate) fn state_of(group: Pid) -> GroupState {
+    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    let stats = processes.filter_map(|process| std::fs::read(process.path().join("stat")).ok());
+    let all = stats.filter_map(|stat| parse_state_and_pgid(&String::from_utf8_lossy(&stat)));
+    let members = all.filter(|(_, pgid)| *pgid == group.as_raw_nonzero().get());
+    let states: Vec<_> = members.map(|(state, _)| state).collect();
+
+    if states.contains(&'D') {
+        GroupState::DiskSleep
+    } else if !states.is_empty() && states.iter().all(|state| *state == 'Z') {
+        GroupState::Zombies
+    } else {
+        GroupState::Exiting
+    }
 }
 
 /// Reads the state of a process and its group from /proc/PID/stat. The process name precedes these
@@ -71,7 +89,7 @@ mod tests {
         let group = Pid::from_child(&child);
         record("a".to_owned(), group);
         assert_eq!(surviving_group("a"), Some(group));
-        assert!(!is_in_disk_sleep(group), "it sleeps");
+        assert_eq!(state_of(group), GroupState::Exiting, "it sleeps");
         assert_eq!(surviving_group("b"), None, "another program");
         let mut ended = ProcessGroup::led_by(group, "b");
         ended.mark_reaped();

@@ -8,6 +8,8 @@ pub use crate::linux::{host, interfaces};
 #[cfg(feature = "lua")]
 pub use crate::lua::group::{Groups, ResourceReport};
 #[cfg(feature = "lua")]
+pub use crate::lua::recording::secrets::Secrets;
+#[cfg(feature = "lua")]
 pub use crate::lua::saved::{SavedEngine, SavedItem};
 #[cfg(feature = "http")]
 pub use crate::net::etcd;

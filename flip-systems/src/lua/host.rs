@@ -42,6 +42,10 @@ pub trait Log: Send + Sync {
     /// none. The arguments in `command` may be secrets.
     #[doc(hidden)]
     fn program(&self, _command: &str, _result: Result<(i32, &[u8]), &str>) {}
+
+    /// Is told of each text that a script has read, and that may be a secret.
+    #[doc(hidden)]
+    fn secret(&self, _text: &[u8]) {}
 }
 
 /// A line that a script wrote.

@@ -7,7 +7,7 @@
 //! - Replaying: each request must match the next exchange, and gets its answer. `REDACTED` in the
 //!   expected request matches any text.
 
-mod secrets;
+pub(crate) mod secrets;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;

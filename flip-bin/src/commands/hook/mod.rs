@@ -23,6 +23,7 @@ use flip_core::io::CheckCall;
 use flip_core::{Change, HookAction, HookCall, Lifetime, PostCall};
 use flip_systems::check::Checks;
 use flip_systems::flip::files::{ConfigBundle, UnlistedHost};
+use flip_systems::internal::Secrets;
 use flip_systems::internal::{Systems, UnitSandbox};
 use flip_systems::lua::limits::MAX_RECORDING_BYTES;
 use flip_systems::lua::recording::Recording;
@@ -32,6 +33,7 @@ use flip_systems::lua::{
 };
 use flip_systems::system::post::Post;
 use flip_systems::system::{Context, OpenError};
+use serde_json::{Map, Value};
 
 use crate::cli::{HookArg, HookRunArgs};
 use crate::commands::output::exit_with;
@@ -75,8 +77,13 @@ pub fn run(args: &HookRunArgs) -> Outcome {
         Ok(recording) => Arc::new(recording.unwrap_or_default()),
         Err(error) => return cannot_run(&format!("error: {error:#}")),
     };
+    let spec = &config.systems[system];
+    let item = spec.items.iter().position(|item| args.item.as_ref().is_some_and(|name| item.is_called(name)));
+    let secrets = Secrets::default();
+    secrets.add_fields_of(&settings_of(spec, item).into());
+
     let host = Arc::new(StandaloneHost::new(Arc::clone(&config)));
-    let setup = EngineSetup { host, log: Arc::new(StdoutLog), ..EngineSetup::of(&config, scripts) };
+    let setup = EngineSetup { host, log: Arc::new(StdoutLog(secrets)), ..EngineSetup::of(&config, scripts) };
     let engine = Arc::new(Engine::new(setup)?);
     engine.set_contexts(&config);
     if args.answers.is_some() || args.record.is_some() {
@@ -91,8 +98,6 @@ pub fn run(args: &HookRunArgs) -> Outcome {
         }),
     };
 
-    let spec = &config.systems[system];
-    let item = spec.items.iter().position(|item| args.item.as_ref().is_some_and(|name| item.is_called(name)));
     // Two hooks need no item, because they belong to the system's pool script: `items`, and
     // `preflight` if no item is named.
     let code = match item {
@@ -111,7 +116,8 @@ pub fn run(args: &HookRunArgs) -> Outcome {
     };
 
     if let Some(path) = &args.record {
-        write_recording(path, &recording, spec, item)?;
+        std::fs::write(path, recording.to_text(settings_of(spec, item)))
+            .with_context(|| format!("cannot write {}", path.display()))?;
     }
 
     match args.answers.as_ref().zip(recording.mismatch()) {
@@ -131,22 +137,11 @@ fn parse_recording_file(path: &Path) -> anyhow::Result<Recording> {
     Ok(Recording::parse(&text)?)
 }
 
-/// Writes the file of `--record`. The settings of the system and of the item are not written: they
-/// tell the recording which secrets to redact.
-fn write_recording(
-    path: &Path,
-    recording: &Recording,
-    system: &System,
-    item: Option<usize>,
-) -> anyhow::Result<()> {
+/// Returns the settings that a script gets. Their names tell which ones are secrets.
+fn settings_of(system: &System, item: Option<usize>) -> Map<String, Value> {
     let mut settings = system.config.clone();
-    if let Some(item) = item
-        && let Some(item_settings) = &system.items[item].own
-    {
-        settings.extend(item_settings.clone());
-    }
-    std::fs::write(path, recording.to_text(settings))
-        .with_context(|| format!("cannot write {}", path.display()))
+    settings.extend(item.and_then(|item| system.items[item].own.clone()).unwrap_or_default());
+    settings
 }
 
 /// Runs a hook for one item: by the item's script if that has the function, and otherwise natively.

@@ -10,12 +10,12 @@ use flip_core::Node;
 use flip_core::config::Config;
 use flip_core::internal::text::printable;
 use flip_core::status::Status;
-use flip_systems::internal::clock;
+use flip_systems::internal::{Secrets, clock};
 use flip_systems::lua::host::{HostFuture, ScriptLogLine};
 use flip_systems::lua::{Host, Log};
 
-/// Prints the log of the script, and its programs.
-pub(super) struct StdoutLog;
+/// Prints the log of the script, and its programs without their secrets.
+pub(super) struct StdoutLog(pub(super) Secrets);
 
 impl Log for StdoutLog {
     fn line(&self, line: &ScriptLogLine<'_>) {
@@ -30,12 +30,19 @@ impl Log for StdoutLog {
             Err(why) => ("no exit code".to_owned(), why.into()),
         };
 
+        self.0.add_logins_in(command);
+        let (command, errors) = (self.0.redacted(command), self.0.redacted(&errors));
+
         // Standard output has only what the script says, for those who compare it with a file.
         let mut out = io::stderr().lock();
-        let _ = writeln!(out, "exec  {}: {ending}", printable(command));
+        let _ = writeln!(out, "exec  {}: {ending}", printable(&command));
         for line in errors.lines() {
             let _ = writeln!(out, "      {}", printable(line));
         }
+    }
+
+    fn secret(&self, text: &[u8]) {
+        self.0.add(&String::from_utf8_lossy(text));
     }
 }
 

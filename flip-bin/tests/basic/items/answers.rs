@@ -176,3 +176,26 @@ fn the_first_script_of_the_manual_passes_its_test() {
     let args = blocks.next().unwrap().strip_prefix("flip hook run --config cluster.json ").unwrap();
     hook_run(dir.path(), args).ok().says("the name is moving");
 }
+
+#[test]
+fn the_programs_of_a_hook_are_shown_without_its_secrets() {
+    let dir = tempfile::tempdir().unwrap();
+    let script = r#"
+        local api = require("api")
+        local function alive(_, config)
+          local secrets = { api.secret(config, "token"), api.secret(config, "login"), api.secret(config, "pin", "PIN") }
+          flip.exec("/bin/sh", { "-c", 'echo "$@" >&2', "sh", table.concat(secrets, ","), config.password, config.zone })
+        end
+        return { alive = alive, down = function() end }"#;
+    let config = r#"{"id": "a", "scripts_dir": ".", "servers": {"a": {"ip": "127.0.0.1", "systems": ["dns"]}},
+        "cluster": {"system": {"dns": {"alive": "dns", "down": "dns", "isolated": "keep", "data": ["www"],
+        "config": {"token_file": "token", "login": "hidden-2", "password": "hidden-4", "zone": "example.org"}}}}}"#;
+    for (name, text) in [("dns.lua", script), ("cluster.json", config), ("token", "hidden-1\n")] {
+        std::fs::write(dir.path().join(name), text).unwrap();
+    }
+
+    let run = hook_run_with(dir.path(), "dns alive www", &[("PIN", "hidden-3")]).ok();
+    let shown = "REDACTED,REDACTED,REDACTED REDACTED example.org";
+    assert_eq!(run.stderr.matches(shown).count(), 2, "the arguments and the output: {}", run.stderr);
+    assert!(!run.stderr.contains("hidden") && !run.stdout.contains("hidden"), "{}", run.stderr);
+}

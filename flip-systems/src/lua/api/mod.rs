@@ -104,9 +104,10 @@ impl ApiContext {
         }
     }
 
-    /// Notes a text that a script has read from a file or the environment. It may be a secret, so
-    /// it is redacted if `flip hook run` records the script's requests.
+    /// Notes a text that a script has read from a file, from the environment, or by `api.secret`.
+    /// `flip hook run` redacts it in the programs that it prints, and in the requests that it records.
     fn note_secret(&self, bytes: &[u8]) {
+        self.shared.log.secret(bytes);
         if let Some(recording) = self.shared.recording.get() {
             recording.add_secret(&String::from_utf8_lossy(bytes));
         }
@@ -171,8 +172,9 @@ pub(super) const NAMES: [&str; 35] = [
 
 /// The functions that work in a dry run, because they have no side effects and their results never
 /// change.
-const PURE_FUNCTIONS: [&str; 13] = [
+const PURE_FUNCTIONS: [&str; 14] = [
     "group.duration",
+    "note_secret",
     "load_module",
     "string_find",
     "string_split",
@@ -256,6 +258,10 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLo
         "env" => synchronous(
             lua.create_function(move |lua, name: Value| to_lua_result(lua, os::env(lua, &name, &context)))?,
         ),
+        "note_secret" => synchronous(lua.create_function(move |lua, text: mlua::BString| {
+            context.note_secret(&text);
+            to_lua_result(lua, Ok(()))
+        })?),
         "load_module" => {
             synchronous(lua.create_function(move |lua, name: String| load_module(lua, &context, &name))?)
         }

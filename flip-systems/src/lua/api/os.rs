@@ -19,8 +19,6 @@ pub(super) fn env(lua: &Lua, name: &Value, context: &ApiContext) -> ApiResult<Op
     let name = OsString::from_vec(bytes("env", name)?);
     let Some(value) = std::env::var_os(name) else { return Ok(None) };
 
-    // The value may be a secret, so it is redacted if `flip hook run` records the script's
-    // requests. The same applies to the content of a file in `read`.
     context.note_secret(value.as_encoded_bytes());
     lua.create_string(value.into_vec()).map(Some).map_err(|error| error.to_string())
 }

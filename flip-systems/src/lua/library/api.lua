@@ -57,7 +57,12 @@ function api.secret(config: Settings, name: string, variable: string?): string
   elseif not value and variable then
     value = flip.env(variable)
   end
-  return api.need({ [name] = value }, name)
+  local secret = api.need({ [name] = value }, name)
+
+  -- `flip hook run` keeps it out of its output. This function is not for other scripts.
+  local daemon = flip :: any
+  daemon.note_secret(tostring(secret))
+  return secret
 end
 
 -- For `validate_config`: raises an error if one of these settings is there, but is no URL.

@@ -1,7 +1,8 @@
-//! Keeps secrets out of the files in which `flip hook run` records a script's requests.
+//! Keeps secrets out of what `flip hook run` writes: a script's programs, and the recording of its
+//! requests.
 //!
 //! While the script runs, `Secrets` collects texts that may be secret, mostly by the names under
-//! which they appear. When the file is written, each occurrence of them becomes `REDACTED`.
+//! which they appear. In the output, each occurrence of them becomes `REDACTED`.
 //!
 //! A script gets its secrets as plain strings, so no mark can follow them. They are found again in
 //! each encoding that flip offers to scripts: JSON, percent-encoding and base64.
@@ -37,11 +38,13 @@ const SECRET_NAMES: [&str; 13] = [
 /// Shorter texts would be found everywhere.
 const MIN_SECRET_LEN: usize = 4;
 
+/// The texts that must not be written.
 #[derive(Default)]
-pub(super) struct Secrets(Mutex<BTreeSet<Secret<String>>>);
+pub struct Secrets(Mutex<BTreeSet<Secret<String>>>);
 
 impl Secrets {
-    pub(super) fn add(&self, text: &str) {
+    /// Adds a text, unless it is very short.
+    pub fn add(&self, text: &str) {
         let secret = text.trim();
         if secret.len() >= MIN_SECRET_LEN {
             lock(&self.0).insert(Secret::new(secret.to_owned()));
@@ -49,7 +52,7 @@ impl Secrets {
     }
 
     /// Adds the login of each URL in a text, as in `https://user:password@host/`.
-    pub(super) fn add_logins_in(&self, text: &str) {
+    pub fn add_logins_in(&self, text: &str) {
         for after_scheme in text.split("://").skip(1) {
             let authority = after_scheme.split(['/', ' ']).next().unwrap_or_default();
             let Some((login, _host)) = authority.rsplit_once('@') else { continue };
@@ -61,7 +64,7 @@ impl Secrets {
     }
 
     /// Adds each string in a JSON document whose key suggests a secret.
-    pub(super) fn add_fields_of(&self, document: &Value) {
+    pub fn add_fields_of(&self, document: &Value) {
         self.add_named("", document);
     }
 
@@ -98,12 +101,21 @@ impl Secrets {
 
     /// Replaces each secret in the strings of a JSON document.
     pub(super) fn redact(&self, document: &mut Value) {
+        redact_strings(document, &self.spellings());
+    }
+
+    /// Returns a text with each secret replaced.
+    #[must_use]
+    pub fn redacted(&self, text: &str) -> String {
+        redact_text(text, &self.spellings())
+    }
+
+    fn spellings(&self) -> Vec<String> {
         let mut spellings: Vec<_> = lock(&self.0).iter().flat_map(spellings_of).collect();
         // The longest come first, because a secret may contain another one.
         spellings.sort_by(|a, b| b.len().cmp(&a.len()).then_with(|| a.cmp(b)));
         spellings.dedup();
-
-        redact_strings(document, &spellings);
+        spellings
     }
 }
 
@@ -208,12 +220,6 @@ mod tests {
 
     use super::*;
 
-    fn redacted(secrets: &Secrets, text: &str) -> String {
-        let mut value = Value::from(text);
-        secrets.redact(&mut value);
-        value.as_str().unwrap().to_owned()
-    }
-
     #[test]
     fn the_values_of_cookies_are_secrets_but_their_attributes_are_not() {
         let secrets = Secrets::default();
@@ -224,7 +230,7 @@ mod tests {
         secrets.add_named("headers", &headers);
 
         let text = "first second third /api/v1 example.com";
-        assert_eq!(redacted(&secrets, text), "REDACTED REDACTED REDACTED /api/v1 example.com");
+        assert_eq!(secrets.redacted(text), "REDACTED REDACTED REDACTED /api/v1 example.com");
     }
 
     #[test]
@@ -232,7 +238,7 @@ mod tests {
         let secrets = Secrets::default();
         secrets.add_fields_of(&json!({"password": "correct horse ok", "Authorization": "Bearer t0ken"}));
 
-        assert_eq!(redacted(&secrets, "correct horse ok, Bearer t0ken"), "REDACTED, Bearer REDACTED");
+        assert_eq!(secrets.redacted("correct horse ok, Bearer t0ken"), "REDACTED, Bearer REDACTED");
     }
 
     #[test]
@@ -244,12 +250,12 @@ mod tests {
         for spelling in
             [password, "a%2Bb%20%22%C3%BC%22%3D100%25", "a%2bb+%22%c3%bc%22=100%25", r#"a+b \"ü\"=100%"#]
         {
-            assert_eq!(redacted(&secrets, &format!("?pw={spelling}&ä")), "?pw=REDACTED&ä");
+            assert_eq!(secrets.redacted(&format!("?pw={spelling}&ä")), "?pw=REDACTED&ä");
         }
         for user in ["a:", "ab:", "abc:"] {
             let login = STANDARD_NO_PAD.encode(format!("{user}{password}"));
             let (before, after) =
-                redacted(&secrets, &login).split_once(REDACTED).map(|(a, b)| (a.len(), b.len())).unwrap();
+                secrets.redacted(&login).split_once(REDACTED).map(|(a, b)| (a.len(), b.len())).unwrap();
             assert!(before <= 6 && after <= 1, "{login}");
         }
     }

@@ -209,8 +209,9 @@ const API: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// Native functions that only the prelude calls.
-const INTERNAL: [&str; 7] = [
+/// Native functions that only the prelude and flip's own modules call.
+const INTERNAL: [&str; 8] = [
+    "note_secret",
     "string_find",
     "string_split",
     "load_module",

@@ -6,8 +6,12 @@
 //!
 //! A shell script writes the drop-ins, because a daemon with a `user` can do that only in the
 //! host's context. They outlast the daemon, since a host without flip is no holder.
+//!
+//! Anybody may delete them, as the package of 0.1.4 does when it is upgraded. So the daemon looks at
+//! the files before each start of a service, after each change of the config, and periodically.
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -21,6 +25,9 @@ use crate::shared::service::is_unit_name;
 const SCRIPT: &str = include_str!("drop_ins.sh");
 const UNIT_DIR: &str = "/run/systemd/system";
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// A script that has failed is run again after so long, unless a start or a config needs it sooner.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The drop-ins of this host. Clones share their state.
 #[derive(Clone)]
@@ -30,9 +37,18 @@ struct Shared {
     /// The unit in which this daemon runs.
     own_unit: String,
     wanted: Mutex<Wanted>,
-    /// The units that have their drop-ins; none if that is unknown. It is locked during a write.
-    written: tokio::sync::Mutex<Option<BTreeSet<String>>>,
+    /// What the script's last run has found in order; none if it has failed or changed something.
+    /// It is locked during a run.
+    last_run: tokio::sync::Mutex<Option<Layout>>,
     error: Mutex<Option<String>>,
+}
+
+/// Some units, and the folders that have a drop-in. Only systemd knows which folder belongs to a
+/// unit, because its name may be an alias.
+#[derive(Default, PartialEq, Eq)]
+struct Layout {
+    units: BTreeSet<String>,
+    folders: BTreeSet<OsString>,
 }
 
 #[derive(Clone, Default)]
@@ -51,15 +67,22 @@ impl DropIns {
         let mut names = cgroups.lines().filter_map(|line| line.rsplit('/').next());
         let own_unit = names.find(|name| name.ends_with(".service"))?.to_owned();
 
-        // Most hosts have no services, and then need not run the script.
-        let mut dirs = std::fs::read_dir(UNIT_DIR).into_iter().flatten().flatten();
-        let has_any = dirs.any(|dir| dir.path().join(format!("{own_unit}.conf")).exists());
-        let written = (!has_any).then(BTreeSet::new).into();
-
+        // Most hosts have neither services nor drop-ins, and then need not run the script.
+        let last_run = Some(Layout::default()).into();
         let drop_ins =
-            Self(Arc::new(Shared { own_unit, wanted: Mutex::default(), written, error: Mutex::default() }));
+            Self(Arc::new(Shared { own_unit, wanted: Mutex::default(), last_run, error: Mutex::default() }));
         drop_ins.reconfigure(config);
+        tokio::spawn(drop_ins.clone().watch());
         Some(drop_ins)
+    }
+
+    async fn watch(self) {
+        loop {
+            tokio::time::sleep(if self.hint().is_some() { RETRY_INTERVAL } else { CHECK_INTERVAL }).await;
+            if !lock(&self.0.wanted).units.is_empty() {
+                self.clone().write().await;
+            }
+        }
     }
 
     pub fn reconfigure(&self, config: &Config) {
@@ -96,10 +119,12 @@ impl DropIns {
         lock(&self.0.error).clone()
     }
 
+    /// Runs the script, unless the units and the host's files are as its last run has found them.
     async fn write(self) {
-        let mut written = self.0.written.lock().await;
+        let mut last_run = self.0.last_run.lock().await;
         let Wanted { units, host_system } = lock(&self.0.wanted).clone();
-        if written.as_ref() == Some(&units) {
+        let folders_before = self.folders();
+        if last_run.as_ref().is_some_and(|last| last.units == units && last.folders == folders_before) {
             return;
         }
 
@@ -116,11 +141,23 @@ impl DropIns {
                 "cannot write the drop-ins in {UNIT_DIR}, so a standby can start the units of services: {why}"
             )
         });
-        if let Some(error) = &error {
+        if let Some(error) = error.as_ref().filter(|_| error != self.hint()) {
             tracing::warn!("{error}");
         }
 
-        *written = error.is_none().then_some(units);
+        // A file may have been deleted while the script ran. So only a run that has changed nothing
+        // shows which folders the units need.
+        let folders = self.folders();
+        let is_confirmed = error.is_none() && folders == folders_before;
+        *last_run = is_confirmed.then_some(Layout { units, folders });
         *lock(&self.0.error) = error;
+    }
+
+    /// Returns the folders that have this daemon's drop-in. `/run` is in memory, so this does not
+    /// block.
+    fn folders(&self) -> BTreeSet<OsString> {
+        let name = format!("{}.conf", self.0.own_unit);
+        let entries = std::fs::read_dir(UNIT_DIR).into_iter().flatten().flatten();
+        entries.filter(|entry| entry.path().join(&name).exists()).map(|entry| entry.file_name()).collect()
     }
 }

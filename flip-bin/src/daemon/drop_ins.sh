@@ -10,7 +10,11 @@ wanted=' ' has_changed=
 for unit; do
     dir=$(systemctl show --value --property=Id -- "$unit").d
     wanted="$wanted$dir "
-    [ ! -e "./$dir/$own.conf" ] || continue
+    if [ -e "./$dir/$own.conf" ]; then
+        # An earlier run may have ended before its reload.
+        [ "$(systemctl show --value --property=NeedDaemonReload -- "$unit")" = no ] || has_changed=1
+        continue
+    fi
 
     # The order would be a cycle for a unit that starts after flip.
     case " $(systemctl show --value --property=After -- "$unit") " in

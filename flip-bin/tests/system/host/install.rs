@@ -62,6 +62,43 @@ fn the_package_has_a_sample_config_and_a_manual_without_dead_links() {
     assert_eq!(flip_tests::links::dead_links(&flip_tests::links::pages_in(&manual)), [""; 0]);
 }
 
+/// The item is stopped, so this server is no holder, and must not be able to start the unit.
+#[test]
+#[ignore = "interop"]
+fn the_drop_ins_last_from_the_start_of_the_daemon_to_the_removal_of_the_package() {
+    const DROP_IN: &str = "/run/systemd/system/job.service.d/flip.service.conf";
+    const CANNOT_START: &str = "systemctl start job; ! systemctl is-active job";
+
+    let lab = Lab::new(1).unwrap();
+    let one = Machine::boot(&lab, 0, "one").unwrap();
+    let log = || text(&one.run("flip status; journalctl --no-pager --lines 40").unwrap());
+    let wait = |line: &str| until(line, TIMEOUT, log, || one.type_in(line).is_ok());
+    one.write(&format!("/root/{PACKAGE}"), &package()).unwrap();
+    one.write("/etc/systemd/system/job.service", b"[Service]\nExecStart=/bin/sleep infinity").unwrap();
+    one.type_in(&format!("dpkg --install {PACKAGE}")).unwrap();
+    one.type_in(&format!("flip init one={} --unit job", host_ip(Who::Host(0)))).unwrap();
+    one.type_in("systemctl start flip").unwrap();
+    wait("systemctl is-active job");
+    one.type_in("flip item stop job").unwrap();
+    one.type_in(CANNOT_START).unwrap();
+
+    // While the daemon is frozen, it cannot make up for the package.
+    one.type_in("systemctl kill --kill-who main --signal STOP flip").unwrap();
+    one.type_in(&format!("dpkg --install {PACKAGE}")).unwrap();
+    one.type_in(CANNOT_START).unwrap();
+    one.type_in("systemctl kill --kill-who main --signal CONT flip").unwrap();
+
+    // The package of 0.1.4 does this when it is replaced.
+    one.type_in(&format!("rm {DROP_IN}; systemctl daemon-reload")).unwrap();
+    wait(&format!("systemctl show --property DropInPaths job | grep {DROP_IN}"));
+    one.type_in(CANNOT_START).unwrap();
+
+    one.type_in("systemctl enable --now flip-run@job; dpkg --purge flip-cluster").unwrap();
+    one.type_in("! systemctl list-units --state active,activating | grep flip-run@").unwrap();
+    assert_eq!(one.type_in("find /etc/systemd/system -name 'flip*'").unwrap(), "");
+    one.type_in("systemctl start job; systemctl is-active job").unwrap();
+}
+
 const CONFIG: &str = r#"{
     "key_file": "/etc/flip/key",
     USER

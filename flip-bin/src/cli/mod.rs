@@ -128,7 +128,7 @@ pub enum CliCommand {
     ///
     /// The cluster is healthy if this server sees a quorum, all servers are up (or were stopped
     /// cleanly) with the same config, none was down a moment ago, each item is active exactly where
-    /// it belongs or is served outside of flip, and no fault leaves an item without a standby.
+    /// it belongs and on no host outside of flip, and no fault leaves an item without a standby.
     ///
     /// The level is stricter. It is ok only if the cluster survives the loss of any one server, and
     /// critical if some item is not served.
@@ -429,7 +429,7 @@ pub struct CheckArgs {
     #[arg(long)]
     pub strict: bool,
     /// Fails if the file or the cluster's config has keys that this earlier release cannot read,
-    /// and lists them.
+    /// or stopped or paused items that it would run, and lists them.
     #[arg(long, value_name = "RELEASE", value_parser = Vec::from_iter(DOWNGRADE_TARGETS.iter().map(|(name, _)| *name)))]
     pub downgrade_to: Option<String>,
     #[command(flatten)]

@@ -13,6 +13,7 @@ mod downgrade;
 mod host;
 mod names;
 mod reload;
+mod units;
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -51,7 +52,7 @@ pub fn run(args: &CheckArgs) -> Outcome {
 
     if let Some(release) = &args.downgrade_to {
         config::print_problems(&problems);
-        return downgrade::run(release, &config.file, config.stored.as_ref());
+        return downgrade::run(release, &config);
     }
 
     let mut effect = reload::effect(&config.file, config.stored.as_ref(), &args.state);
@@ -95,6 +96,7 @@ pub(super) fn inspect(bundle: &mut ConfigBundle, place: &Path) -> Result<Vec<Str
         let config_dir = place.parent().unwrap_or(Path::new(""));
         problems.splice(..0, host::problems(&bundle.config, &bundle.scripts, config_dir));
     }
+    problems.extend(units::problems(&bundle.config));
 
     let file = bundle.files.file();
     for HostProblem { severity, key_path, message, help } in problems {

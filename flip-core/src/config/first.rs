@@ -105,3 +105,19 @@ pub(super) fn check_lease(parsed: &ParsedConfig, problems: &mut Problems) {
         problems.error(&lease.at, message, help);
     }
 }
+
+/// Warns of an item whose commands run on two servers in a partition. A system's `isolated` may
+/// have been written before the item got `first`, as `flip init` does it.
+pub(super) fn warn_without_lease(parsed: &ParsedConfig, problems: &mut Problems) {
+    let sharded = parsed.cluster.systems.iter().filter(|system| system.kind == SystemKind::Shard);
+    for item in sharded.flat_map(|system| &system.items) {
+        if let Some(first) = &item.ip_keys.first
+            && item.policy.isolated != IsolationPolicy::Drop
+        {
+            let message =
+                "without \"isolated\": \"drop\", a partition runs the commands in `first` on two servers";
+            let help = "if they start a service or mount a disk, set \"isolated\": \"drop\" on this item";
+            problems.warning(&first.at, message, help);
+        }
+    }
+}

@@ -57,15 +57,18 @@ pub(super) fn apply(
     }
 }
 
+/// Returns the entries of a system's `data`.
+pub(super) fn entries<'a>(root: &JsonNode<'a>, system: &str) -> impl Iterator<Item = JsonNode<'a>> + use<'a> {
+    elements(["system", "systems"].iter().find_map(|key| root.descendant(&["cluster", key, system, "data"])))
+}
+
 /// Calls `read` for each item of a system that the config writes as an object.
 pub(super) fn for_each_entry(
     root: &JsonNode,
     system: &mut ParsedSystem,
     mut read: impl FnMut(&JsonNode, &mut ParsedItem),
 ) {
-    let name = &system.name.value;
-    let data = ["system", "systems"].iter().find_map(|key| root.descendant(&["cluster", key, name, "data"]));
-    for entry in elements(data) {
+    for entry in entries(root, &system.name.value) {
         let name = entry.child("name").and_then(|name| name.value.as_string_lit().map(|it| it.value.clone()));
         if let Some(item) =
             system.items.iter_mut().find(|item| Some(item.name.value.as_str()) == name.as_deref())

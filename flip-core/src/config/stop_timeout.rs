@@ -42,6 +42,10 @@ pub(super) fn apply(
         }
         if has_function(&alive, RUNS_GROUPS, scripts) {
             services::for_each_entry(root, system, |entry, item| read_own(entry, item, problems));
+        } else {
+            for entry in services::entries(root, &system.name.value) {
+                warn_of_own_keys(&entry, problems);
+            }
         }
 
         for item in &mut system.items {
@@ -82,6 +86,25 @@ fn read_own(entry: &JsonNode, item: &mut ParsedItem, problems: &mut Problems) {
         stop_timeout.and_then(|node| STOP_TIMEOUT_FORM.read(&node, problems)).or(item.stop_timeout);
     item.needs_watchdog =
         fence.and_then(|node| FENCE_FORM.read(&node, problems)).unwrap_or(item.needs_watchdog);
+}
+
+/// On an item of any other script, the keys are settings of that script.
+fn warn_of_own_keys(entry: &JsonNode, problems: &mut Problems) {
+    let [stop_timeout, fence] = KEYS.map(|key| entry.child(key));
+    // A value such as "ipmi" is evidently meant for the script.
+    let is_of_flip = |word: &str| FENCE_FORM.0.iter().any(|(name, _)| *name == word);
+    let fence = fence.filter(|node| node.value.as_string_lit().is_some_and(|word| is_of_flip(&word.value)));
+
+    for (key, node) in KEYS.into_iter().zip([stop_timeout, fence]) {
+        let Some(node) = node else { continue };
+        let message =
+            format!("flip ignores `{key}` on an item of a script, and only passes it to the script");
+        problems.warning(
+            &node.at,
+            message,
+            format!("set `{key}` on the system, where it applies to all items"),
+        );
+    }
 }
 
 fn needs_drop(key: &str) -> String {

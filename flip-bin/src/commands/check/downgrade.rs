@@ -1,20 +1,23 @@
-//! `flip check --downgrade-to`: lists the keys that prevent going back to an earlier release.
+//! `flip check --downgrade-to`: lists the keys and items that prevent going back to an earlier release.
 
-use flip_core::catalog::Catalog;
 use flip_core::config::releases::{DOWNGRADE_TARGETS, NewKey, new_keys_with_scripts};
-use flip_core::config::to_json;
-use flip_systems::flip::files::ConfigBundle;
+use flip_core::config::{Config, ItemMode, to_json};
+use flip_core::hint::shell_operand;
 use serde_json::{Map, Value};
 
 use crate::commands::output::{exit_with, print_line};
+use crate::config::EffectiveConfig;
 use crate::shared::outcome::Outcome;
 
 /// How many keys are listed for each place. A key may be in thousands of items.
 const MAX_LISTED_KEYS: usize = 20;
 
-/// Checks the config file and the cluster's config. `stored` is the cluster's config in this server's
-/// state dir, if this user may read that.
-pub(super) fn run(release: &str, bundle: &ConfigBundle, stored: Option<&Catalog>) -> Outcome {
+/// The first release that can stop or pause an item.
+const FIRST_WITH_MODES: &str = "0.1.4";
+
+/// Checks the config file, and the cluster's config in this server's state dir.
+pub(super) fn run(release: &str, config: &EffectiveConfig) -> Outcome {
+    let (bundle, stored) = (&config.file, config.stored.as_ref());
     let file = bundle.files.file();
     let scripts = bundle.scripts.clone().rules();
     let find = |config: &Value| new_keys_with_scripts(config, Some(&*scripts));
@@ -28,16 +31,19 @@ pub(super) fn run(release: &str, bundle: &ConfigBundle, stored: Option<&Catalog>
         ));
     }
 
+    let mut errors = Vec::new();
     if !lines.is_empty() {
         let help = "take them out of the output of `flip export`, or write them as that release does; an \
                     `edition` becomes the newest one that it knows. Give the file a higher `version` than the \
                     cluster's, and reload it on all servers. Remove a key that a command has set with `KEY=null`";
         let list = lines.join("\n  ");
-        return exit_with(
-            2,
-            &format!("error: flip {release} cannot read these keys:\n  {list}\n  help: {help}"),
-        );
+        errors.push(format!("error: flip {release} cannot read these keys:\n  {list}\n  help: {help}"));
     }
+    errors.extend(unknown_modes(release, &config.running().config));
+    if !errors.is_empty() {
+        return exit_with(2, &errors.join("\n"));
+    }
+
     if stored.is_none() {
         let why = "cannot read the state dir, so keys that commands have set were not checked";
         return exit_with(2, &format!("error: {why}\n  help: run this as root on a server of the cluster"));
@@ -47,10 +53,8 @@ pub(super) fn run(release: &str, bundle: &ConfigBundle, stored: Option<&Catalog>
 
 /// Returns one line for each of the keys that a release does not know.
 fn unreadable_keys(release: &str, place: &str, mut keys: Vec<NewKey>) -> Vec<String> {
-    // Each key has the feature version that introduced it, and each release the last version it
-    // knows.
-    let known = DOWNGRADE_TARGETS.iter().find(|(name, _)| *name == release).map(|(_, version)| *version);
-    keys.retain(|key| Some(key.version) > known);
+    // Each key has the feature version that introduced it.
+    keys.retain(|key| Some(key.version) > feature_version(release));
 
     let listed = keys.iter().take(MAX_LISTED_KEYS);
     let mut lines: Vec<_> = listed.map(|key| format!("in {place}: {key}")).collect();
@@ -58,4 +62,29 @@ fn unreadable_keys(release: &str, place: &str, mut keys: Vec<NewKey>) -> Vec<Str
         lines.push(format!("in {place}: {} more", keys.len() - MAX_LISTED_KEYS));
     }
     lines
+}
+
+/// Returns the error for the items that are stopped or paused, if a release does not know that.
+fn unknown_modes(release: &str, config: &Config) -> Option<String> {
+    let mut lines = Vec::new();
+    for item in config.systems.iter().flat_map(|system| &system.items) {
+        let command = match item.mode {
+            ItemMode::Stopped => "start",
+            ItemMode::Paused => "resume",
+            _ => continue,
+        };
+        let (name, mode) = (&item.name, item.mode.name());
+        lines.push(format!("{name} is {mode}: run `flip item {command} {}`", shell_operand(name)));
+    }
+
+    let is_unknown = feature_version(release) < feature_version(FIRST_WITH_MODES);
+    (is_unknown && !lines.is_empty()).then(|| {
+        let list = lines.join("\n  ");
+        format!("error: flip {release} would run these items, and the next upgrade would stop or pause them again:\n  {list}")
+    })
+}
+
+/// Returns the last feature version that a release knows.
+fn feature_version(release: &str) -> Option<u16> {
+    DOWNGRADE_TARGETS.iter().find(|(name, _)| *name == release).map(|(_, version)| *version)
 }

@@ -211,7 +211,7 @@ fn check_commands(checks: &[Check], context: HookContext, owner: &[String], prob
 }
 
 /// Returns the path of a key in the config of a system.
-fn system_key(system: &str, keys: &[&str]) -> Vec<String> {
+pub(super) fn system_key(system: &str, keys: &[&str]) -> Vec<String> {
     ["cluster", "system", system].iter().chain(keys).map(ToString::to_string).collect()
 }
 

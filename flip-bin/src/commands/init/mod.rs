@@ -16,13 +16,15 @@ use anyhow::{Result, anyhow, bail};
 use flip_core::config::{
     self, Config, ConfigOverrides, ConfigProblem, ConfigSource, NamedScript, ScriptFileStatus, Severity,
 };
+use flip_core::hint::shell_operand;
 use zeroize::Zeroizing;
 
 use self::script::NewScript;
-use crate::cli::{ConfigArgs, InitArgs, WitnessArg};
+use crate::cli::{ConfigArgs, InitArgs, StateArgs, WitnessArg};
 use crate::commands::check;
 use crate::commands::output::{exit_with, print};
 use crate::config::{ConfigLoadError, print_problems, read_alone};
+use crate::paths;
 use crate::shared::keys::{self, HexKey};
 use crate::shared::new_file::{self, Readers};
 use crate::shared::outcome::Outcome;
@@ -81,7 +83,29 @@ pub fn run(args: &InitArgs) -> Outcome {
         print_problems(&bundle.warnings);
     }
 
+    if let Some(warning) = leftover_state_warning(&bundle.config) {
+        writeln!(io::stderr(), "\n{warning}")?;
+    }
+
     print(&steps::after_init(args, &bundle, draft.witness, script.as_ref(), &key))
+}
+
+/// Names the state that an earlier daemon has left for a server of this config. The daemon would
+/// resume that cluster. That is right if only the file was lost, so the operator has to decide.
+fn leftover_state_warning(config: &Config) -> Option<String> {
+    let state_dir = paths::state_dir(&StateArgs { state_dir: None, socket: None }).ok()?;
+    let dirs = config.servers.iter().map(|server| paths::server_dir(&state_dir, &server.id));
+    let used = dirs.filter(|dir| fs::read_dir(dir).is_ok_and(|mut files| files.next().is_some()));
+    let used: Vec<_> = used.map(|dir| shell_operand(&dir.to_string_lossy())).collect();
+    if used.is_empty() {
+        return None;
+    }
+
+    let dirs = used.join(" ");
+    Some(format!(
+        "warning: the state directory has an earlier cluster in {dirs}. flip would go on with that cluster's \
+         items, drains and key\n  help: for a new cluster, stop flip and run `rm -r {dirs}`. Do the same on the other servers"
+    ))
 }
 
 fn is_pair(args: &InitArgs) -> bool {
@@ -91,7 +115,8 @@ fn is_pair(args: &InitArgs) -> bool {
 fn refuse_misuse(args: &InitArgs) -> Result<()> {
     if new_file::exists(&args.config) {
         bail!(
-            "{} already exists, so nothing was written. Edit it and run `flip reload`, or remove it to begin anew",
+            "{} already exists, so nothing was written. Edit it and run `flip reload`. To begin anew, stop flip on \
+             all servers, and remove this file and the state directory on each (docs/install.md)",
             args.config.display()
         );
     }

@@ -73,6 +73,33 @@ fn no_file_is_replaced() {
 }
 
 #[test]
+fn the_state_of_an_earlier_cluster_is_named_and_kept() {
+    let (dir, state) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let init = || {
+        let _ = fs::remove_dir_all(dir.path().join("etc"));
+        let mut command = Command::new(flip());
+        command.current_dir(dir.path()).env("STATE_DIRECTORY", state.path());
+        command.args(format!("init --config etc/cluster.json {THREE} --interface lo").split(' ')).run().ok()
+    };
+    assert!(!init().stderr.contains("state directory"));
+
+    let leftover = state.path().join("two");
+    fs::create_dir(&leftover).unwrap();
+    fs::write(leftover.join("catalog"), "").unwrap();
+    init().warns(&format!("rm -r {}`", leftover.display()));
+    assert!(leftover.join("catalog").exists());
+}
+
+#[test]
+fn a_target_as_the_unit_of_a_service_gets_a_warning() {
+    let dir = tempfile::tempdir().unwrap();
+    init(dir.path(), "one=198.51.100.1 two=198.51.100.2 three=198.51.100.3 --unit app.target").ok();
+
+    let check = run(dir.path(), "check --strict --config etc/cluster.json");
+    check.exits(1).warns("warning: app.target only stands for other units");
+}
+
+#[test]
 fn a_mistake_is_named_and_leaves_nothing_behind() {
     let dir = tempfile::tempdir().unwrap();
     for (arguments, expected) in [

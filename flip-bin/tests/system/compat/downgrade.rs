@@ -33,6 +33,25 @@ fn keys_of_the_file_and_of_commands_are_listed() {
 
 #[test]
 #[ignore = "system"]
+fn an_item_that_is_stopped_or_paused_is_listed() {
+    let local = healthy(1, 0, &["x", "y"], Map::new());
+    let check = |release: &str| {
+        let mut check = local.command_about(0, &["check", "--downgrade-to", release]);
+        check.arg("--config").arg(local.config()).run()
+    };
+
+    local.flip(0, &["item", "stop", "x"]).ok();
+    local.flip(0, &["item", "pause", "y"]).ok();
+    check("0.1.3").exits(2).warns("x is stopped: run `flip item start x`").warns("`flip item resume y`");
+    check("0.1.4").ok();
+
+    local.flip(0, &["item", "start", "x"]).ok();
+    local.flip(0, &["item", "resume", "y"]).ok();
+    check("0.1.3").ok();
+}
+
+#[test]
+#[ignore = "system"]
 fn a_new_built_in_script_is_listed_also_below_another_script() {
     let scripts = tempfile::tempdir().unwrap();
     std::fs::write(scripts.path().join("extended.lua"), "return table.clone(require('@flip/systemd'))")

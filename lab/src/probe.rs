@@ -48,7 +48,7 @@ pub struct Probe {
     stop: Arc<AtomicBool>,
     client: Option<JoinHandle<Report>>,
     responders: Vec<JoinHandle<()>>,
-    /// Receives a message at the first answer.
+    /// Receives a message for each answer, unless one is waiting.
     answered: Receiver<()>,
 }
 
@@ -62,7 +62,7 @@ impl Probe {
         let token = TOKENS.fetch_add(1, Ordering::Relaxed);
         let stop = Arc::new(AtomicBool::new(false));
         // From here on, an early return ends the threads that run already.
-        let (first, answered) = sync_channel(1);
+        let (sender, answered) = sync_channel(1);
         let mut probe = Self { stop: Arc::clone(&stop), client: None, responders: Vec::new(), answered };
         for host in 0..lab.hosts() {
             let socket = lab
@@ -73,7 +73,7 @@ impl Probe {
         }
         let socket = lab.enter(Who::Client, || client(vip))?.context("cannot open the probe's socket")?;
         probe.client = Some(start_thread("probe-client", move || {
-            Asking { socket, to: SocketAddr::new(vip, PORT), token, first }.run(interval, &stop)
+            Asking { socket, to: SocketAddr::new(vip, PORT), token, answered: sender }.run(interval, &stop)
         })?);
         Ok(probe)
     }
@@ -85,6 +85,23 @@ impl Probe {
     /// When none comes in time.
     pub fn wait_answered(&self, limit: Duration) -> anyhow::Result<()> {
         self.answered.recv_timeout(limit).context("nobody answers the probe")
+    }
+
+    /// Waits until answers have come for `span` without a gap. Returns false if that has not begun
+    /// within `limit`.
+    #[must_use]
+    pub fn wait_served(&self, span: Duration, limit: Duration) -> bool {
+        let began = Instant::now();
+        let mut last_gap = began;
+        while last_gap.elapsed() < span {
+            if self.answered.recv_timeout(GRACE).is_err() {
+                last_gap = Instant::now();
+            }
+            if last_gap - began > limit {
+                return false;
+            }
+        }
+        true
     }
 
     /// Returns the current time, for questions to the report.
@@ -175,7 +192,7 @@ struct Asking {
     socket: Socket,
     to: SocketAddr,
     token: u64,
-    first: SyncSender<()>,
+    answered: SyncSender<()>,
 }
 
 impl Asking {
@@ -233,7 +250,7 @@ impl Asking {
         }
         number.copy_from_slice(&answer[..8]);
         // This fails if nobody waits for the first answer any longer, which does not matter.
-        let _ = self.first.try_send(());
+        let _ = self.answered.try_send(());
         let sequence = usize::try_from(u64::from_be_bytes(number)).unwrap_or(usize::MAX);
         let host = usize::from(u16::from_be_bytes([answer[QUESTION], answer[QUESTION + 1]]));
         match report.samples.get_mut(sequence) {

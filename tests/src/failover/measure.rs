@@ -17,8 +17,11 @@ use crate::spread::Spread;
 const EACH: Duration = Duration::from_millis(1);
 /// How often it sends a datagram while seven labs run at once.
 const SELDOM: Duration = Duration::from_millis(2);
-/// How long the client goes on after another host has the address.
-const REST: Duration = Duration::from_millis(500);
+/// How long the client must have had answers before a fault.
+const SERVED_BEFORE: Duration = Duration::from_millis(500);
+/// How long it must have them again afterwards. A second outage may follow the first answers, as
+/// when two standbys have taken over.
+const SERVED_AFTER: Duration = Duration::from_secs(3);
 /// If no host takes an address within this time, none will.
 const NEVER: Duration = Duration::from_secs(15);
 /// The announcements of a start are over after this.
@@ -62,14 +65,15 @@ pub fn measure(what: What, kind: &Kind, options: &Options, flip: &Path) -> anyho
 
 /// The result of one run: the outage, the number of moves if it matters, and a remark.
 struct Run {
-    outage: Duration,
+    /// None if the run does not count.
+    outage: Option<Duration>,
     moves: Option<f64>,
     remark: Option<String>,
 }
 
 impl Run {
     fn outage(outage: Duration) -> Self {
-        Self { outage, moves: None, remark: None }
+        Self { outage: Some(outage), moves: None, remark: None }
     }
 }
 
@@ -84,7 +88,7 @@ fn collect(runs: Vec<Run>) -> Figures {
         }
     }
     Figures {
-        outages: runs.iter().map(|run| run.outage).collect(),
+        outages: runs.iter().filter_map(|run| run.outage).collect(),
         moves: runs.iter().map(|run| run.moves).collect(),
         remark: counted.iter().map(|(what, n)| format!("{n} × {what}")).collect::<Vec<_>>().join(", "),
     }
@@ -135,13 +139,13 @@ fn side_by_side<T: Send>(runs: usize, run: impl Fn() -> anyhow::Result<T> + Sync
 }
 
 fn host_cut(subject: &mut Subject) -> anyhow::Result<Run> {
-    let (run, _) = fault(subject, REST, |subject| subject.lab().cut(0))?;
+    let (run, _) = fault(subject, SERVED_AFTER, |subject| subject.lab().cut(0))?;
     subject.lab().heal()?;
     Ok(run)
 }
 
 fn sigterm(subject: &mut Subject) -> anyhow::Result<Run> {
-    let (run, _) = fault(subject, REST, Subject::terminate)?;
+    let (run, _) = fault(subject, SERVED_AFTER, Subject::terminate)?;
     subject.restart()?;
     Ok(run)
 }
@@ -160,27 +164,37 @@ fn sigkill(subject: &mut Subject) -> anyhow::Result<Run> {
 }
 
 fn deaf(subject: &mut Subject) -> anyhow::Result<Run> {
-    let (run, _) = fault(subject, REST, |subject| subject.lab().deafen(0))?;
+    let (run, _) = fault(subject, SERVED_AFTER, |subject| subject.lab().deafen(0))?;
     subject.lab().heal()?;
     Ok(run)
 }
 
-/// Measures the outage of the client of `vip(0)` after a fault at its holder. Goes on until `rest`
-/// after another host has taken the address.
+/// Measures the outage of the client of `vip(0)` after a fault at its holder. The run counts only if
+/// the client had answers before the fault, and has them again for `rest`.
 fn fault(
     subject: &mut Subject,
     rest: Duration,
     happen: impl FnOnce(&mut Subject) -> anyhow::Result<()>,
 ) -> anyhow::Result<(Run, Report)> {
+    // After the last run's heal, the client may still send to the host that stood in.
+    subject.lab().forget_neighbour(Who::Client, vip(0))?;
     let probe = Probe::start(subject.lab(), vip(0), EACH)?;
-    thread::sleep(REST);
+    ensure!(probe.wait_served(SERVED_BEFORE, NEVER), "the client has no answers before the fault");
+
     let mark = probe.mark();
     happen(subject)?;
     let taken = subject.taken(NEVER);
-    thread::sleep(rest);
+    let is_served = probe.wait_served(rest, NEVER);
     let seen = probe.stop()?;
-    let remark = (!taken).then(|| "never replaced".to_owned());
-    Ok((Run { remark, ..Run::outage(seen.outage_since(mark)) }, seen))
+
+    let remark = match (taken, is_served) {
+        (true, true) => None,
+        (false, true) => Some("never replaced"),
+        (true, false) => Some("replaced, but not served again, so not counted"),
+        (false, false) => Some("never replaced, so not counted"),
+    };
+    let outage = is_served.then(|| seen.outage_since(mark));
+    Ok((Run { outage, moves: None, remark: remark.map(str::to_owned) }, seen))
 }
 
 fn loss(subject: &mut Subject, percent: u8, span: Duration) -> anyhow::Result<Run> {
@@ -214,11 +228,13 @@ fn loss_onsets(kind: &Kind, options: &Options, flip: &Path) -> anyhow::Result<Fi
 /// Puts host 0 alone on one side of a partition, and measures after it has healed. `client` is the
 /// side of the client.
 fn heal(subject: &mut Subject, client: usize, span: Duration) -> anyhow::Result<Run> {
+    // The announcements that are repeated after a start or a takeover would end the outage.
+    thread::sleep(CALM);
     subject.lab().partition(&[&[0], &[1, 2]], client)?;
     ensure!(subject.taken(NEVER), "nobody took over on the larger side");
-    thread::sleep(Duration::from_secs(3));
+    thread::sleep(CALM);
     let watch = Watch::start(subject)?;
-    thread::sleep(REST);
+    thread::sleep(SERVED_BEFORE);
     subject.lab().heal()?;
     // The outage of the partition itself ends here.
     let from = Instant::now();

@@ -59,10 +59,10 @@ impl Subject {
             }
             Kind::Keepalived(advert) => {
                 let lab = Lab::new(HOSTS)?;
-                Self::Keepalived(
-                    Keepalived::start(&lab, &Spec { advert: *advert, vips: VIPS, ..Spec::default() })?,
-                    lab,
-                )
+                // With priorities that are closer together, both standbys may take over at once.
+                let spec =
+                    Spec { advert: *advert, vips: VIPS, priority: 150, priority_step: 50, ..Spec::default() };
+                Self::Keepalived(Keepalived::start(&lab, &spec)?, lab)
             }
         };
         subject.wait_home()?;

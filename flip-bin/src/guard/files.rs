@@ -208,4 +208,18 @@ mod tests {
             assert_eq!(writer.read::<Value>(name).unwrap(), reader.read::<Value>(name).unwrap(), "{name}");
         }
     }
+
+    #[test]
+    fn the_records_of_the_services_of_2efe4220_are_read_and_written_as_they_were() {
+        let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/2efe4220/state/b");
+        let new = tempfile::tempdir().unwrap();
+        let (reader, writer) = (GuardFiles::new(&recorded), GuardFiles::new(new.path()));
+        assert_eq!(reader.recorded_items().len(), 3);
+
+        for id in reader.recorded_items() {
+            writer.write_item(id, &reader.read_item(id).unwrap()).unwrap();
+            let name = record_name(id);
+            assert_eq!(writer.read::<Value>(&name).unwrap(), reader.read::<Value>(&name).unwrap(), "{name}");
+        }
+    }
 }

@@ -11,7 +11,7 @@ use crate::support::{TIMEOUT, flip};
 #[test]
 fn every_command_and_flag_is_still_there() {
     let mut missing = Vec::new();
-    let all = ["98c8019", "a7e94e9", "a547dcd", "0991801", "22b1e62", "f5c25d62"]
+    let all = ["98c8019", "a7e94e9", "a547dcd", "0991801", "22b1e62", "f5c25d62", "2efe4220"]
         .map(|release| read(release, "commands.txt"))
         .concat();
     for part in all.split("## ").filter(|part| !part.is_empty()) {

@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 
 use super::{TIMEOUT, read};
 
-const RELEASE: &str = "f5c25d62";
+const RELEASE: &str = "2efe4220";
 
 /// Returns whether a key takes the values that it took, and has the same default. What is said in
 /// prose may be reworded.
@@ -83,7 +83,7 @@ fn every_config_key_is_still_there_with_its_values_and_default() {
 #[test]
 fn each_config_key_knows_the_release_that_brought_it() {
     for (release, (_, version)) in
-        ["a547dcd", "0991801", "22b1e62", "f5c25d62"].into_iter().zip(DOWNGRADE_TARGETS)
+        ["a547dcd", "0991801", "22b1e62", "f5c25d62", "2efe4220"].into_iter().zip(DOWNGRADE_TARGETS)
     {
         let list = read(release, "config-keys.txt");
         let mut wrong = Vec::new();
@@ -189,7 +189,8 @@ fn built_in_scripts_still_have_their_settings() {
 #[test]
 fn each_setting_of_a_built_in_script_knows_the_release_that_brought_it() {
     // The first of the releases has no list of its scripts.
-    for (release, (_, version)) in ["0991801", "22b1e62", "f5c25d62"].into_iter().zip(&DOWNGRADE_TARGETS[1..])
+    for (release, (_, version)) in
+        ["0991801", "22b1e62", "f5c25d62", "2efe4220"].into_iter().zip(&DOWNGRADE_TARGETS[1..])
     {
         for (name, released) in released_scripts(release) {
             for setting in settings_of(&name) {

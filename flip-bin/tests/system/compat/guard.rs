@@ -18,7 +18,7 @@ use crate::support::flip;
 use crate::support::run::Run;
 
 /// The commits of `DOWNGRADE_TARGETS`.
-const COMMITS: [&str; 4] = ["a547dcd", "0991801", "22b1e62", "f5c25d62"];
+const COMMITS: [&str; 5] = ["a547dcd", "0991801", "22b1e62", "f5c25d62", "2efe4220"];
 
 type Keys = Map<String, Value>;
 

@@ -133,6 +133,12 @@ fn a_state_dir_of_f5c25d62_opens_whole_and_answers_as_before() {
     opens("f5c25d62");
 }
 
+#[test]
+#[ignore = "system"]
+fn a_state_dir_of_2efe4220_opens_whole_and_answers_as_before() {
+    opens("2efe4220");
+}
+
 /// Starts three servers of a release, with edits, a drained server and a second key, as this version.
 fn opens(release: &str) {
     let dir = tempfile::tempdir().unwrap();

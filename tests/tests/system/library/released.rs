@@ -33,6 +33,12 @@ fn the_program_of_f5c25d62_runs_unchanged() {
     assert_runs(env!("CARGO_BIN_EXE_released-f5c25d62"));
 }
 
+#[test]
+#[ignore = "system"]
+fn the_program_of_2efe4220_runs_unchanged() {
+    assert_runs(env!("CARGO_BIN_EXE_released-2efe4220"));
+}
+
 #[tokio::test]
 #[ignore = "system"]
 async fn the_state_dirs_of_22b1e62_open_whole() {
@@ -43,6 +49,12 @@ async fn the_state_dirs_of_22b1e62_open_whole() {
 #[ignore = "system"]
 async fn the_state_dirs_of_f5c25d62_open_whole() {
     assert_opens("f5c25d62", 1_931_509_896_818_196_481).await;
+}
+
+#[tokio::test]
+#[ignore = "system"]
+async fn the_state_dirs_of_2efe4220_open_whole() {
+    assert_opens("2efe4220", 1_931_729_526_413_328_386).await;
 }
 
 /// The release's `tokens.txt` describes this cluster.

@@ -52,7 +52,7 @@ pub fn run(args: &CheckArgs) -> Outcome {
 
     if let Some(release) = &args.downgrade_to {
         config::print_problems(&problems);
-        return downgrade::run(release, &config);
+        return downgrade::run(release, &config.file, config.stored.as_ref());
     }
 
     let mut effect = reload::effect(&config.file, config.stored.as_ref(), &args.state);

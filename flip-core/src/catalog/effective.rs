@@ -112,6 +112,15 @@ impl Catalog {
         servers
     }
 
+    /// Returns the items that are stopped or paused, each as `system/item`. No config file shows that.
+    #[doc(hidden)]
+    pub fn item_modes(&self) -> impl Iterator<Item = (String, ItemMode)> {
+        self.records().filter(|(_, record)| self.is_in_effect(record)).filter_map(|(key, record)| {
+            let HomeKey::Mode { system, item } = key.as_home()? else { return None };
+            Some((format!("{system}/{item}"), ItemMode::from_name(record.value.as_deref()?)?))
+        })
+    }
+
     /// Appends the systems and items that no file has, and collects the homes, modes and the
     /// freeze.
     fn append_added_entries(&self, effective: &mut EffectiveEntries) {

@@ -299,14 +299,8 @@ fn excuses_of(plan: OrchestratorPlan, steps: Vec<(Step, u64)>) -> Vec<&'static s
 /// them by TCP too.
 #[test]
 fn a_server_that_also_pings_by_tcp_is_followed_to_its_new_address() {
-    let plan = OrchestratorPlan {
-        seed: 63_422_706,
-        workload: Workload::StatefulSet,
-        replicas: 10,
-        shards: 4,
-        has_colliding_ids: true,
-        lists_voters: false,
-    };
+    let plan =
+        OrchestratorPlan { seed: 63_422_706, has_colliding_ids: true, ..plan(Workload::StatefulSet, 10) };
     let steps = vec![
         (Step::Rest, 763),
         (Step::StaleDns { ms: 31_184 }, 5599),
@@ -322,14 +316,8 @@ fn a_server_that_also_pings_by_tcp_is_followed_to_its_new_address() {
 
 #[test]
 fn a_copy_of_a_voter_is_excused_until_one_of_the_two_has_stopped() {
-    let plan = OrchestratorPlan {
-        seed: 9_102_594,
-        workload: Workload::StatefulSet,
-        replicas: 3,
-        shards: 4,
-        has_colliding_ids: true,
-        lists_voters: false,
-    };
+    let plan =
+        OrchestratorPlan { seed: 9_102_594, has_colliding_ids: true, ..plan(Workload::StatefulSet, 3) };
     let steps = vec![
         (Step::Rest, 5131),
         (Step::Copy { at: 623, ms: 49_990 }, 4726),
@@ -344,14 +332,7 @@ fn a_copy_of_a_voter_is_excused_until_one_of_the_two_has_stopped() {
 
 #[test]
 fn a_new_item_of_daemons_waits_beside_a_full_disk_and_a_cut() {
-    let plan = OrchestratorPlan {
-        seed: 63_422_679,
-        workload: Workload::Daemons,
-        replicas: 10,
-        shards: 4,
-        has_colliding_ids: false,
-        lists_voters: true,
-    };
+    let plan = OrchestratorPlan { seed: 63_422_679, lists_voters: true, ..plan(Workload::Daemons, 10) };
     let steps = vec![
         (Step::Rest, 265),
         (Step::FillDisk { at: 21 }, 5148),
@@ -367,14 +348,7 @@ fn a_new_item_of_daemons_waits_beside_a_full_disk_and_a_cut() {
 
 #[test]
 fn a_new_item_of_the_library_waits_beside_a_full_disk_and_a_cut() {
-    let plan = OrchestratorPlan {
-        seed: 9_101_170,
-        workload: Workload::StatefulSet,
-        replicas: 6,
-        shards: 4,
-        has_colliding_ids: false,
-        lists_voters: false,
-    };
+    let plan = OrchestratorPlan { seed: 9_101_170, ..plan(Workload::StatefulSet, 6) };
     let steps = vec![
         (Step::Rest, 782),
         (Step::FillDisk { at: 452 }, 287),

@@ -1,12 +1,13 @@
 //! `flip check --downgrade-to`: lists the keys and items that prevent going back to an earlier release.
 
+use flip_core::catalog::Catalog;
 use flip_core::config::releases::{DOWNGRADE_TARGETS, NewKey, new_keys_with_scripts};
-use flip_core::config::{Config, ItemMode, to_json};
+use flip_core::config::{ItemMode, to_json};
 use flip_core::hint::shell_operand;
+use flip_systems::flip::files::ConfigBundle;
 use serde_json::{Map, Value};
 
 use crate::commands::output::{exit_with, print_line};
-use crate::config::EffectiveConfig;
 use crate::shared::outcome::Outcome;
 
 /// How many keys are listed for each place. A key may be in thousands of items.
@@ -15,9 +16,9 @@ const MAX_LISTED_KEYS: usize = 20;
 /// The first release that can stop or pause an item.
 const FIRST_WITH_MODES: &str = "0.1.4";
 
-/// Checks the config file, and the cluster's config in this server's state dir.
-pub(super) fn run(release: &str, config: &EffectiveConfig) -> Outcome {
-    let (bundle, stored) = (&config.file, config.stored.as_ref());
+/// Checks the config file and the cluster's config. `stored` is the cluster's config in this server's
+/// state dir, if this user may read that.
+pub(super) fn run(release: &str, bundle: &ConfigBundle, stored: Option<&Catalog>) -> Outcome {
     let file = bundle.files.file();
     let scripts = bundle.scripts.clone().rules();
     let find = |config: &Value| new_keys_with_scripts(config, Some(&*scripts));
@@ -39,7 +40,7 @@ pub(super) fn run(release: &str, config: &EffectiveConfig) -> Outcome {
         let list = lines.join("\n  ");
         errors.push(format!("error: flip {release} cannot read these keys:\n  {list}\n  help: {help}"));
     }
-    errors.extend(unknown_modes(release, &config.running().config));
+    errors.extend(stored.and_then(|catalog| unknown_modes(release, catalog)));
     if !errors.is_empty() {
         return exit_with(2, &errors.join("\n"));
     }
@@ -65,23 +66,19 @@ fn unreadable_keys(release: &str, place: &str, mut keys: Vec<NewKey>) -> Vec<Str
 }
 
 /// Returns the error for the items that are stopped or paused, if a release does not know that.
-fn unknown_modes(release: &str, config: &Config) -> Option<String> {
+fn unknown_modes(release: &str, catalog: &Catalog) -> Option<String> {
     let mut lines = Vec::new();
-    for item in config.systems.iter().flat_map(|system| &system.items) {
-        let command = match item.mode {
-            ItemMode::Stopped => "start",
-            ItemMode::Paused => "resume",
-            _ => continue,
-        };
-        let (name, mode) = (&item.name, item.mode.name());
-        lines.push(format!("{name} is {mode}: run `flip item {command} {}`", shell_operand(name)));
+    for (name, mode) in catalog.item_modes() {
+        let command = if mode == ItemMode::Paused { "resume" } else { "start" };
+        lines.push(format!("{name} is {}: run `flip item {command} {}`", mode.name(), shell_operand(&name)));
+    }
+    if lines.is_empty() || feature_version(release) >= feature_version(FIRST_WITH_MODES) {
+        return None;
     }
 
-    let is_unknown = feature_version(release) < feature_version(FIRST_WITH_MODES);
-    (is_unknown && !lines.is_empty()).then(|| {
-        let list = lines.join("\n  ");
-        format!("error: flip {release} would run these items, and the next upgrade would stop or pause them again:\n  {list}")
-    })
+    let list = lines.join("\n  ");
+    let problem = "would run these items, and the next upgrade would stop or pause them again";
+    Some(format!("error: flip {release} {problem}:\n  {list}"))
 }
 
 /// Returns the last feature version that a release knows.

@@ -42,10 +42,10 @@ fn an_item_that_is_stopped_or_paused_is_listed() {
 
     local.flip(0, &["item", "stop", "x"]).ok();
     local.flip(0, &["item", "pause", "y"]).ok();
-    check("0.1.3").exits(2).warns("x is stopped: run `flip item start x`").warns("`flip item resume y`");
+    check("0.1.3").exits(2).warns("x is stopped: run `flip item start items/x`").warns("y is paused");
     check("0.1.4").ok();
 
-    local.flip(0, &["item", "start", "x"]).ok();
+    local.flip(0, &["item", "start", "items/x"]).ok();
     local.flip(0, &["item", "resume", "y"]).ok();
     check("0.1.3").ok();
 }

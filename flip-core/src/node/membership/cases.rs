@@ -119,14 +119,21 @@ impl Membership {
         (pings_needed(worst_loss, timing.case_pings) + extra_pings) * ping_density(cx, case)
     }
 
-    /// Returns how much longer the first window of a case lasts that another server has asked for.
-    /// A case of this node's own begins only when a probe has waited that long.
+    /// Returns how much longer the first window of a case lasts, so that late answers still count.
     fn extra_wait(&self, cx: &Ctx, server: usize, case: &Case) -> Duration {
-        if case.is_silent() || !matches!(case.cause, CaseCause::Ballot | CaseCause::Suspicion) {
+        if case.is_silent() {
+            return Duration::ZERO;
+        }
+        // The probe has had its round trip, but may have been lost. With `quorum: 1`, no other voter
+        // waits for the answers to the case's pings.
+        if case.cause == CaseCause::ProbeFailed && cx.config.quorum == 1 {
+            return self.expected_round_trip(cx, server);
+        }
+        if !matches!(case.cause, CaseCause::Ballot | CaseCause::Suspicion) {
             return Duration::ZERO;
         }
 
-        // That server has asked after a quarter of `ping_timeout`, and its pong may still come. A
+        // The other server has asked after a quarter of `ping_timeout`, and its pong may still come. A
         // new Down ballot shows that it has not. An older one shows nothing: a voter whose link to
         // the subject is cut repeats it all the time. One more ping makes up for the rounding.
         let timing = &cx.config.timing;

@@ -377,3 +377,26 @@ fn a_process_takes_no_item_of_a_system_that_it_has_not_declared() {
     ];
     excuses_of(plan, steps);
 }
+
+/// The member cannot store that it serves the new system, and so stays listed for the old one.
+#[test]
+fn a_member_with_a_full_disk_does_not_keep_a_new_system_waiting() {
+    let plan =
+        OrchestratorPlan { seed: 94_000_589, ..plan(Workload::ListedSeeds { has_state_dir: true }, 3) };
+    let steps = vec![
+        (Step::Rest, 564),
+        (Step::FillDisk { at: 113 }, 3336),
+        (Step::Rest, 4387),
+        (Step::Upgrade { surge: true, pause_ms: 1094 }, 833),
+    ];
+    excuses_of(plan, steps);
+}
+
+#[test]
+fn the_tokens_of_a_cluster_that_ends_while_the_next_is_founded_are_excused() {
+    let plan =
+        OrchestratorPlan { seed: 94_000_825, ..plan(Workload::Deployment { has_recover_after: true }, 3) };
+    let cut = |ms| Step::Cut { group: Group::All, ms, behind: BehindCut::Replace { are_deleted: false } };
+    let excuses = excuses_of(plan, vec![(Step::KeepEditing, 227), (cut(1364), 8), (cut(1376), 294)]);
+    assert!(excuses.iter().any(|excuse| excuse.starts_with("P14")), "{excuses:?}");
+}

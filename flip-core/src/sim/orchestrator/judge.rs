@@ -156,9 +156,11 @@ impl Orchestrator {
     pub(super) fn excuse_unknown_tokens(&mut self, stopping: &[usize]) {
         let machines = &self.fleet.machines;
         let ending: BTreeSet<_> = stopping.iter().filter_map(|at| machines[*at].founding()).collect();
-        let others = (0..machines.len()).filter(|at| !stopping.contains(at));
-        let remaining: BTreeSet<_> = others.filter_map(|at| machines[at].founding()).collect();
-        if self.judge.cut == Cut::None || remaining.is_empty() {
+        let mut others = (0..machines.len()).filter(|at| !stopping.contains(at));
+        let remaining: BTreeSet<_> = others.clone().filter_map(|at| machines[at].founding()).collect();
+        // The nodes of a cluster run for a moment before it has chosen its first voters.
+        let has_other_cluster = !remaining.is_empty() || others.any(|at| machines[at].node.is_some());
+        if self.judge.cut == Cut::None || !has_other_cluster {
             return;
         }
 

@@ -4,15 +4,24 @@
 //!
 //! The version that has holders keeps them as long as it has members. If no version has holders,
 //! the earliest one that has members begins. So a rolling update switches when its last old member
-//! leaves, and so does a rollback. Nodes may disagree for a moment. That is safe, because a voter
+//! leaves, and so does a rollback. A member on which all items have long been failing does not
+//! count: its entry may be that of an earlier process, which a full disk keeps it from replacing.
+//!
+//! Nodes may disagree for a moment. That is safe, because a voter
 //! grants leases for only one version at a time.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use crate::base::event::ItemState;
+use crate::base::id::ItemRef;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+
+/// How long a later version waits for a member that fails all items of an earlier one. A process
+/// fails them for a moment after its start, until it has declared its systems.
+const FAILING_MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Items {
     /// Finds the systems that wait for another version, and looks again later if any might.
@@ -23,7 +32,7 @@ impl Items {
             let other_versions = base.cx.config.other_versions(system);
             has_versions |= !other_versions.is_empty();
             if !other_versions.is_empty()
-                && has_members(base, system)
+                && members_of(base, system).next().is_some()
                 && self.must_wait_for_other_version(base, system, &other_versions)
             {
                 waiting.insert(system);
@@ -54,7 +63,28 @@ impl Items {
 
         let earlier = base.cx.config.earlier_versions(system);
         other_versions.iter().any(|other| self.has_holders(base, *other))
-            || earlier.iter().any(|earlier| has_members(base, *earlier))
+            || earlier.iter().any(|earlier| self.may_get_holders(base, *earlier))
+    }
+
+    fn may_get_holders(&self, base: &LowerLayers, system: usize) -> bool {
+        let item_count = base.cx.config.systems[system].items.len();
+        let fails_all = |server: usize| {
+            item_count > 0
+                && (0..item_count).all(|item| self.has_long_failed(base, server, ItemRef { system, item }))
+        };
+        members_of(base, system).any(|server| !fails_all(server))
+    }
+
+    fn has_long_failed(&self, base: &LowerLayers, server: usize, at: ItemRef) -> bool {
+        let LowerLayers { cx, members, gossip, .. } = base;
+        let state = if server == cx.config.me {
+            Some(self.table.item_state(at))
+        } else {
+            gossip.published_state(members, server, cx.item_id(at))
+        };
+        state.is_some_and(|(state, since)| {
+            state == ItemState::Failing && cx.now.since(since) >= FAILING_MEMBER_TIMEOUT
+        })
     }
 
     fn has_holders(&self, base: &LowerLayers, system: usize) -> bool {
@@ -76,7 +106,8 @@ const fn is_held(state: ItemState) -> bool {
     matches!(state, ItemState::Acquiring | ItemState::Active | ItemState::Releasing)
 }
 
-fn has_members(base: &LowerLayers, system: usize) -> bool {
-    (0..base.cx.config.servers.len())
-        .any(|server| base.cx.config.takes_part(server, system) && base.members.view.is_live(server))
+fn members_of(base: &LowerLayers, system: usize) -> impl Iterator<Item = usize> {
+    (0..base.cx.config.servers.len()).filter(move |server| {
+        base.cx.config.takes_part(*server, system) && base.members.view.is_live(*server)
+    })
 }

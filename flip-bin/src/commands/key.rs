@@ -75,9 +75,9 @@ fn remove(args: &KeyIdArgs) -> Outcome {
     if is_in_file {
         writeln!(
             io::stderr(),
-            "warning: the key file of {} had key {id} at the last start or reload. A new server, or one with an \
-             empty state directory, cannot join with that file. Put the active key into the key file of each \
-             server, or undo this with `flip key add config`",
+            "warning: the key file of {} had key {id} at the last start or reload. No new server, and \
+             none with an empty state directory, can join with that key. Make sure that the key file of \
+             each server has the active key now. If this was a mistake, run `flip key add config`",
             status.node
         )?;
     }

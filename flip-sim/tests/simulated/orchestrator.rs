@@ -340,7 +340,7 @@ fn a_new_item_of_daemons_waits_beside_a_full_disk_and_a_cut() {
         (Step::Maintenance { away_ms: 24_852 }, 4263),
         (Step::Maintenance { away_ms: 27_109 }, 1084),
         (Step::Rest, 0),
-        (Step::CutLinks { at: 482, to: Some(2_067_227_212), ms: 75_533 }, 0),
+        (Step::CutLinks { at: 482, to: Group::Some(2_067_227_212), ms: 75_533 }, 0),
     ];
     let excuses = excuses_of(plan, steps);
     assert!(excuses.iter().any(|excuse| excuse.starts_with("a new item")), "{excuses:?}");
@@ -357,7 +357,7 @@ fn a_new_item_of_the_library_waits_beside_a_full_disk_and_a_cut() {
         (Step::Rest, 10_649),
         (Step::Restore { snapshot: 679, away_ms: 12_462 }, 2448),
         (Step::Rest, 0),
-        (Step::CutLinks { at: 605, to: Some(1_204_585_833), ms: 107_819 }, 0),
+        (Step::CutLinks { at: 605, to: Group::Some(1_204_585_833), ms: 107_819 }, 0),
     ];
     let excuses = excuses_of(plan, steps);
     assert!(excuses.iter().any(|excuse| excuse.starts_with("a new item")), "{excuses:?}");
@@ -371,7 +371,7 @@ fn a_process_takes_no_item_of_a_system_that_it_has_not_declared() {
         (Step::Rest, 225),
         (Step::Upgrade { surge: false, pause_ms: 282 }, 751),
         (Step::Rest, 0),
-        (Step::CutLinks { at: 283, to: Some(3_530_059_543), ms: 113_031 }, 0),
+        (Step::CutLinks { at: 283, to: Group::Some(3_530_059_543), ms: 113_031 }, 0),
         (Step::Rest, 2452),
         (Step::Upgrade { surge: true, pause_ms: 691 }, 5917),
     ];

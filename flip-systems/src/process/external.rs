@@ -69,7 +69,8 @@ pub(crate) async fn with_timeout<T>(
 ///
 /// # Errors
 /// One line for the operator, with that last line. [`CheckFault::NotAsked`], which means
-/// inconclusive, if the program does not start: its file is at fault, or this machine has no room for another process.
+/// inconclusive, if the program does not start: its file is at fault, or this machine has no room for
+/// another process.
 pub(crate) async fn run(
     command: &str,
     args: &[String],

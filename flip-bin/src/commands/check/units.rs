@@ -13,7 +13,8 @@ pub(super) fn problems(config: &Config) -> Vec<HostProblem> {
             for target in system.units_of(item).iter().filter(|unit| unit.ends_with(".target")) {
                 let path = system_key(&system.name, &["data", &at.to_string()]);
                 let message = format!(
-                    "{target} only stands for other units, so {} has no standby, and the cluster stays degraded",
+                    "{target} only stands for other units, so {} has no standby, and the cluster \
+                     stays degraded",
                     item.name
                 );
                 let help =

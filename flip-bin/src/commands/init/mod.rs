@@ -104,7 +104,8 @@ fn leftover_state_warning(config: &Config) -> Option<String> {
     let dirs = used.join(" ");
     Some(format!(
         "warning: the state directory has an earlier cluster in {dirs}. flip would go on with that cluster's \
-         items, drains and key\n  help: for a new cluster, stop flip and run `rm -r {dirs}`. Do the same on the other servers"
+         items, drains and key\n  help: for a new cluster, stop flip and run `rm -r {dirs}`. \
+         Do the same on the other servers"
     ))
 }
 
@@ -115,8 +116,8 @@ fn is_pair(args: &InitArgs) -> bool {
 fn refuse_misuse(args: &InitArgs) -> Result<()> {
     if new_file::exists(&args.config) {
         bail!(
-            "{} already exists, so nothing was written. Edit it and run `flip reload`. To begin anew, stop flip on \
-             all servers, and remove this file and the state directory on each (docs/install.md)",
+            "{} already exists, so nothing was written. Edit it and run `flip reload`. To begin anew, stop \
+             flip on all servers, and remove this file and the state directory on each (docs/install.md)",
             args.config.display()
         );
     }

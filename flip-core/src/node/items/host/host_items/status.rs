@@ -86,8 +86,8 @@ impl Items {
 
         let list = abbreviated_list(&copies, MAX_LISTED_NAMES);
         let problem = format!("addresses set up outside of flip, which cannot fail over: {list}");
-        let act = "stop and disable the tool that configured the address, such as keepalived; or remove it from \
-                   that host's network configuration, and run `ip address del` there";
+        let act = "stop and disable the tool that configured the address, such as keepalived; or remove it \
+                   from that host's network configuration, and run `ip address del` there";
         Some(OperatorHint::new(problem).act(act))
     }
 }

@@ -66,7 +66,7 @@ fn a_file_that_is_stored_together_with_a_note_takes_effect() {
 #[test]
 fn cases_that_once_failed_keep_all_promises() {
     // A refusal just before a quarantine ends; a former voter that returns without its disk.
-    // A lost request for the state; a forgotten founder that a file brings back.
+    // A lost request for the state; a founder that a file brings back before it hears that it was forgotten.
     // A request to join that arrives after a removal; the removal of the last server with a disk.
     // The same, but a server without its disk remains.
     for seed in [2_022_088, 2_044_683, 4_017_368, 4_036_278, 1373, 6_043_018, 3_536_890_957] {

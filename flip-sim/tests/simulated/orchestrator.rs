@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use flip_core::internal::sim::{BehindCut, Group, Orchestrator, OrchestratorPlan, Step, Stop, Workload};
+use flip_core::internal::sim::{
+    BehindCut, Group, Orchestrator, OrchestratorPlan, Step, Stop, Workload, draw_scale, with_scale,
+};
 use flip_core::sim::{Disruption, OrchestratorCase};
 
 const DEPLOYMENT: Workload = Workload::Deployment { has_recover_after: false };
@@ -288,9 +290,9 @@ fn the_catalog_does_not_grow_while_some_member_is_always_dead() {
     assert!(*late.iter().max().unwrap() <= early.iter().max().unwrap() * 5 / 4, "{sizes:?}");
 }
 
-/// Runs a case that has to keep all promises, and returns what was excused.
+/// Runs a case as a sweep does. It has to keep all promises. Returns what was excused.
 fn excuses_of(plan: OrchestratorPlan, steps: Vec<(Step, u64)>) -> Vec<&'static str> {
-    let outcome = OrchestratorCase { plan, steps }.run(false);
+    let outcome = with_scale(draw_scale(plan.seed), || OrchestratorCase { plan, steps }.run(false));
     assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
     outcome.excuses.into_iter().collect()
 }

@@ -48,7 +48,13 @@ impl ReplicaManager {
     pub(in crate::node::replica) fn intercept_own_removal(&mut self, base: &mut LowerLayers) {
         let Replica { catalog, local, queued, withheld_removal, .. } = &mut self.replica;
         let removals = queued.entries.extract_if(.., |(key, record)| {
-            record.is_forgotten() && matches!(key, CatalogKey::Server(id) if *id == local.id)
+            let is_own = matches!(&*key, CatalogKey::Server(id) if *id == local.id);
+
+            // A later file that lists this server has undone the removal. The others keep its record,
+            // so the catalogs would differ for good if this one did not.
+            let file = catalog.file();
+            let has_expired = record.bound.is_some_and(|bound| bound < file.version);
+            is_own && record.is_forgotten() && !(has_expired && file.value(key).is_some())
         });
         let Some((_, tombstone)) = removals.filter(|(key, record)| catalog.wants(key, record)).last() else {
             return;

@@ -17,6 +17,8 @@ use crate::catalog::{Catalog, LocalSettings};
 use crate::config::privileges::PrivilegePlan;
 use crate::config::scripts::ScriptRules;
 use crate::config::{Config, Model};
+#[cfg(doc)]
+use crate::interface::StateWrite;
 use crate::node::Node;
 use crate::node::channel::ctx::Ctx;
 use crate::node::discovery::Discovery;

@@ -197,8 +197,16 @@ fn opens(release: &str) {
     let catalog = |status: &Status| status.catalog.as_ref().map(|found| (found.version, found.hash.clone()));
     assert_eq!(catalog(&now), catalog(&then));
     assert_eq!(now.frozen.map(|frozen| frozen.since_ms), then.frozen.map(|frozen| frozen.since_ms));
+
+    // Some fields appear only when a hook has run, or has failed.
+    let lost_fields = || {
+        let mut fields = Vec::new();
+        lost(&before, &serde_json::from_str(&get(&socket, "/v1/status")).unwrap(), "status", &mut fields);
+        fields
+    };
+    until("all fields of the status", TIMEOUT, || lost_fields().join(", "), || lost_fields().is_empty());
+
     let mut missing = Vec::new();
-    lost(&before, &serde_json::from_str(&get(&socket, "/v1/status")).unwrap(), "status", &mut missing);
     let mut metrics = get(&socket, "/metrics");
     // No recorded cluster has a pool. The page is generated from a daemon that has one.
     if include_str!("../../../../docs/metrics.md").contains("| `flip_pool_failing` | gauge |") {

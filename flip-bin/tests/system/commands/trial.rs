@@ -11,6 +11,7 @@ use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::keepalived::{Keepalived, Spec};
 use flip_tests::lab::vip;
 use flip_tests::probe::{Holders, Probe, wait_held};
+use flip_tests::until::until;
 use serde_json::json;
 
 use crate::support::run::{Daemons, Outcome};
@@ -248,7 +249,10 @@ fn side_by_side(spec: &Spec) {
     let mut cluster = Cluster::prepare(ours, flip()).unwrap();
     let keepalived = Keepalived::start(cluster.lab(), spec).unwrap();
     (0..3).for_each(|n| cluster.restart(n).unwrap());
-    keepalived.wait_settled(TIMEOUT).unwrap();
+    // Outside a trial, a holder keeps its address beside keepalived's copy, so it may stay on two hosts.
+    let has_chosen = || (0..spec.vips).all(|n| keepalived.log(n).contains("Entering MASTER STATE"));
+    until("keepalived's choice", TIMEOUT, || keepalived.log(0), has_chosen);
+
     // Nothing says that no change will come.
     let (holders, begun) = (Holders::start(cluster.lab()).unwrap(), Instant::now());
     std::thread::sleep(WATCHED);

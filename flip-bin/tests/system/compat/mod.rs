@@ -200,8 +200,13 @@ fn opens(release: &str) {
 
     // Some fields appear only when a hook has run, or has failed.
     let lost_fields = || {
+        // `flip status --json` adds the resources, which have a route of their own.
+        let fetch = |path: &str| -> Value { serde_json::from_str(&get(&socket, path)).unwrap() };
+        let mut status = fetch("/v1/status");
+        status["resources"] = fetch("/v1/resources")["resources"].take();
+
         let mut fields = Vec::new();
-        lost(&before, &serde_json::from_str(&get(&socket, "/v1/status")).unwrap(), "status", &mut fields);
+        lost(&before, &status, "status", &mut fields);
         fields
     };
     until("all fields of the status", TIMEOUT, || lost_fields().join(", "), || lost_fields().is_empty());

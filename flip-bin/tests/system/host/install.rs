@@ -82,11 +82,11 @@ fn the_drop_ins_last_from_the_start_of_the_daemon_to_the_removal_of_the_package(
     one.type_in("flip item stop job").unwrap();
     one.type_in(CANNOT_START).unwrap();
 
-    // While the daemon is frozen, it cannot make up for the package.
-    one.type_in("systemctl kill --kill-who main --signal STOP flip").unwrap();
+    // While the daemon is stopped, it cannot make up for the package.
+    one.type_in("systemctl stop flip").unwrap();
     one.type_in(&format!("dpkg --install {PACKAGE}")).unwrap();
     one.type_in(CANNOT_START).unwrap();
-    one.type_in("systemctl kill --kill-who main --signal CONT flip").unwrap();
+    one.type_in("! systemctl is-active flip && systemctl start flip").unwrap();
 
     // The package of 0.1.4 does this when it is replaced.
     one.type_in(&format!("rm {DROP_IN}; systemctl daemon-reload")).unwrap();

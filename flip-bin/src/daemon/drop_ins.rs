@@ -37,8 +37,8 @@ struct Shared {
     /// The unit in which this daemon runs.
     own_unit: String,
     wanted: Mutex<Wanted>,
-    /// What the script's last run has found in order; none if it has failed or changed something.
-    /// It is locked during a run.
+    /// The layout that the script's last run has found in order; none if it has failed or changed
+    /// something. It is locked during a run.
     last_run: tokio::sync::Mutex<Option<Layout>>,
     error: Mutex<Option<String>>,
 }

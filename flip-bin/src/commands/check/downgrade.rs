@@ -67,12 +67,16 @@ fn unreadable_keys(release: &str, place: &str, mut keys: Vec<NewKey>) -> Vec<Str
 
 /// Returns the error for the items that are stopped or paused, if a release does not know that.
 fn unknown_modes(release: &str, catalog: &Catalog) -> Option<String> {
+    if feature_version(release) >= feature_version(FIRST_WITH_MODES) {
+        return None;
+    }
+
     let mut lines = Vec::new();
     for (name, mode) in catalog.item_modes() {
         let command = if mode == ItemMode::Paused { "resume" } else { "start" };
         lines.push(format!("{name} is {}: run `flip item {command} {}`", mode.name(), shell_operand(&name)));
     }
-    if lines.is_empty() || feature_version(release) >= feature_version(FIRST_WITH_MODES) {
+    if lines.is_empty() {
         return None;
     }
 

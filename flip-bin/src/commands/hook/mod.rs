@@ -23,8 +23,7 @@ use flip_core::io::CheckCall;
 use flip_core::{Change, HookAction, HookCall, Lifetime, PostCall};
 use flip_systems::check::Checks;
 use flip_systems::flip::files::{ConfigBundle, UnlistedHost};
-use flip_systems::internal::Secrets;
-use flip_systems::internal::{Systems, UnitSandbox};
+use flip_systems::internal::{Secrets, Systems, UnitSandbox};
 use flip_systems::lua::limits::MAX_RECORDING_BYTES;
 use flip_systems::lua::recording::Recording;
 use flip_systems::lua::{

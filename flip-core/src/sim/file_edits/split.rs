@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Admin;
 use super::document::{Document, Key};
 
-/// What the servers of a pair have changed without each other, since the last rest.
+/// The changes that the servers of a pair have made without each other, since the last rest.
 #[derive(Default)]
 pub(super) struct SplitEdits {
     /// By machine, the config that it ran last.

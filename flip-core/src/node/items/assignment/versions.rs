@@ -7,8 +7,8 @@
 //! leaves, and so does a rollback. A member on which all items have long been failing does not
 //! count: its entry may be that of an earlier process, which a full disk keeps it from replacing.
 //!
-//! Nodes may disagree for a moment. That is safe, because a voter
-//! grants leases for only one version at a time.
+//! Nodes may disagree for a moment. That is safe, because a voter grants leases for only one
+//! version at a time.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What a reload costs the node.
+//! The cost of a reload for the node.
 
 use std::sync::Arc;
 

@@ -56,7 +56,7 @@ matches_any() {
 
 # tests_of_tiers 'TIER…': the tests that have #[ignore = "TIER"], as tests_with prints them.
 tests_of_tiers() {
-    tests_with "ignore = \"(${1// /|})\b" flip-* lab tests
+    tests_with "ignore = \"(${1// /|})\b" flip-* tests
 }
 
 # keep_tiers 'TIER…': reads a list of tests, and prints the names of those with #[ignore = "TIER"].

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # A lab for short scripts: hosts with flip, a client and a switch, in network namespaces that end with the script.
-# lab/README.md has an example and a table of the functions. Sourced by scripts, which need root.
+# flip-lab/README.md has an example and a table of the functions. Sourced by scripts, which need root.
 
 set -euo pipefail
 cd -- "$(dirname -- "${BASH_SOURCE[0]}")/../.."

@@ -1,4 +1,4 @@
-//! The insides of the simulator and of its nodes, for the directed cases in `flip-sim/tests/`.
+//! The insides of the simulator and of its nodes, for the directed cases in `tests/sim/tests/`.
 
 use super::SimWorld;
 pub use super::admin::run_admin;

@@ -9,7 +9,7 @@ use std::cell::Cell;
 use crate::config::ModelItem;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::steps::next::ItemDemand;
+use crate::node::items::demand::ItemDemand;
 use crate::node::parts::NodeParts;
 use crate::node::voters::VoterAgreement;
 use crate::placement::plan::place_all;

@@ -1,7 +1,7 @@
 //! Planted bugs, which the simulator must find. A simulator that does not notice one of these would
 //! not notice a real one either.
 //!
-//! The code of the node does not contain them. `flip-sim/planted.patch` puts them into a copy of
+//! The code of the node does not contain them. `tests/sim/planted.patch` puts them into a copy of
 //! it, and `scripts/dev/sim --planted` runs that copy. Only bugs of the simulated world are in the
 //! normal code, next to what they break.
 

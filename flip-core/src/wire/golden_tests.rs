@@ -240,7 +240,7 @@ fn write_for_fuzzers(message: &Message) {
         }
     }
     let folder = if matches!(message, Message::State(_) | Message::Exchange(_)) { "frame" } else { "body" };
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(folder);
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz/corpus").join(folder);
     std::fs::write(folder.join(name(message)), body).expect("a file");
 }
 
@@ -308,7 +308,7 @@ fn the_fuzz_corpus_has_join_frames() {
     ];
     let answers = answers.map(|(name, said)| (name, encoded(&join::JoinResponseFrame { attempt, said })));
     for (name, bytes) in questions.into_iter().chain(answers) {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus/frame").join(name);
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz/corpus/frame").join(name);
         if writes() {
             std::fs::write(&path, &bytes).expect("a file");
         }

@@ -69,7 +69,7 @@ fn the_built_in_scripts_handle_each_kind_of_answer() {
         ("kubernetes items", "throttled", 1, "Kubernetes answered 429"),
         ("kubernetes items", "refused", 1, "403: services is forbidden"),
     ];
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/answers");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/answers");
     for (hook, file, code, part) in cases {
         let system = hook.split(' ').next().unwrap();
         let told = hook_run(&dir, &format!("{hook} --answers {system}/{file}.json")).exits(code).text();
@@ -85,7 +85,7 @@ fn the_built_in_scripts_handle_each_kind_of_answer() {
 
 #[test]
 fn a_temporary_error_of_hetzners_robot_leaves_no_lock_behind() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/answers");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/answers");
     let args = "hetzner_failover alive 203.0.113.9 --answers hetzner_failover/unavailable.json";
     let told = hook_run(&dir, args).ok().text();
 
@@ -110,7 +110,7 @@ fn aws_finds_its_keys_in_each_source_and_its_endpoint_in_another_partition() {
         ("web-identity", &identity),
     ];
 
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/answers");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/answers");
     for (file, variables) in sources {
         hook_run_with(&dir, &format!("aws alive 10.0.1.50 --answers aws/{file}.json"), variables).ok();
     }

@@ -1,4 +1,4 @@
-//! The example of lab/README.md, run as it stands.
+//! The example of flip-lab/README.md, run as it stands.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,7 +10,7 @@ use crate::support::run::Run;
 #[ignore = "system"]
 fn the_example_of_the_page_runs_as_it_stands() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let page = std::fs::read_to_string(root.join("lab/README.md")).unwrap();
+    let page = std::fs::read_to_string(root.join("flip-lab/README.md")).unwrap();
     let (_, rest) = page.split_once("```sh\n").unwrap();
     let (script, _) = rest.split_once("```").unwrap();
     let mut bash = Command::new("bash");

@@ -1,4 +1,4 @@
-//! Checks what users were promised. `flip-sim/README.md` has the table of these promises.
+//! Checks what users were promised. `tests/sim/README.md` has the table of these promises.
 //!
 //! An assumption excuses a second holder or a lower token only while a cut lasts between two
 //! clusters, and only if it covers the cause of the later one (`excuses`). It excuses nothing that

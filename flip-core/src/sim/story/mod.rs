@@ -2,7 +2,7 @@
 //!
 //! A seed draws a [`Plan`], and then faults and repairs. The [`Truth`] records them, so it knows
 //! what works, and why an item had to move. `causes.rs` judges the moves, `levels.rs` the status,
-//! and this file that items get served and the cluster recovers. `flip-sim/README.md` lists the
+//! and this file that items get served and the cluster recovers. `tests/sim/README.md` lists the
 //! promises.
 
 mod causes;

@@ -4,10 +4,10 @@
 use mlua::{Lua, Table, Value};
 use serde_json::Value as Json;
 
-#[path = "../../flip-systems/src/lua/json.rs"]
+#[path = "../../../flip-systems/src/lua/json.rs"]
 mod json;
 #[allow(dead_code, unused_imports, reason = "only the limits of values are used here")]
-#[path = "../../flip-systems/src/lua/limits.rs"]
+#[path = "../../../flip-systems/src/lua/limits.rs"]
 mod limits;
 
 /// A time limit that never expires.

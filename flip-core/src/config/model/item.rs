@@ -24,22 +24,49 @@ pub struct ModelItem {
     pub(crate) spec: Arc<ItemSpec>,
 }
 
-/// The fields of an [`Item`] that are often equal throughout its system.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ItemSpec {
-    pub prefer: Option<usize>,
-    pub placing: Option<Arc<PlacementConstraints>>,
-    pub policy: ItemPolicy,
-    pub mode: ItemMode,
-    pub stop_timeout: Option<Duration>,
-    pub needs_watchdog: bool,
-    pub checks: Vec<Check>,
-    pub notify: Option<Arc<Executable>>,
-    pub of_pool: bool,
-    pub global: bool,
-    pub own: Option<serde_json::Map<String, serde_json::Value>>,
-    pub first: Arc<[StartStopCommands]>,
-    pub ip: Option<IpItem>,
+/// Defines [`ItemSpec`] and the conversions between [`Item`] and [`ModelItem`]. Both name every
+/// field, so a field that `Item` gains does not compile until it is in the list below.
+macro_rules! shared_fields {
+    ($($field:ident: $type:ty,)+) => {
+        /// The fields of an [`Item`] that are often equal throughout its system.
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub struct ItemSpec {
+            $(pub $field: $type,)+
+        }
+
+        impl From<Item> for ModelItem {
+            fn from(item: Item) -> Self {
+                let Item { name, id, home, stay, retired, $($field,)+ } = item;
+                Self { name, id, home, stay, retired, spec: Arc::new(ItemSpec { $($field,)+ }) }
+            }
+        }
+
+        impl ModelItem {
+            /// Returns the released form.
+            #[must_use]
+            pub fn to_item(&self) -> Item {
+                let Self { name, id, home, stay, retired, spec } = self.clone();
+                let ItemSpec { $($field,)+ } = Arc::unwrap_or_clone(spec);
+                Item { name, id, home, stay, retired, $($field,)+ }
+            }
+        }
+    };
+}
+
+shared_fields! {
+    prefer: Option<usize>,
+    placing: Option<Arc<PlacementConstraints>>,
+    policy: ItemPolicy,
+    mode: ItemMode,
+    stop_timeout: Option<Duration>,
+    needs_watchdog: bool,
+    checks: Vec<Check>,
+    notify: Option<Arc<Executable>>,
+    of_pool: bool,
+    global: bool,
+    own: Option<serde_json::Map<String, serde_json::Value>>,
+    first: Arc<[StartStopCommands]>,
+    ip: Option<IpItem>,
 }
 
 /// A property by which an [`ItemList`](super::ItemList) counts its items. Code for such items then
@@ -94,88 +121,7 @@ impl Deref for ModelItem {
     }
 }
 
-impl From<Item> for ModelItem {
-    fn from(item: Item) -> Self {
-        let Item { name, id, home, stay, retired, .. } = item;
-        let Item {
-            prefer,
-            placing,
-            policy,
-            mode,
-            stop_timeout,
-            needs_watchdog,
-            checks,
-            notify,
-            of_pool,
-            global,
-            own,
-            first,
-            ip,
-            ..
-        } = item;
-
-        let spec = ItemSpec {
-            prefer,
-            placing,
-            policy,
-            mode,
-            stop_timeout,
-            needs_watchdog,
-            checks,
-            notify,
-            of_pool,
-            global,
-            own,
-            first,
-            ip,
-        };
-        Self { name, id, home, stay, retired, spec: Arc::new(spec) }
-    }
-}
-
 impl ModelItem {
-    /// Returns the released form.
-    #[must_use]
-    pub fn to_item(&self) -> Item {
-        let Self { name, id, home, stay, retired, spec } = self.clone();
-        let ItemSpec {
-            prefer,
-            placing,
-            policy,
-            mode,
-            stop_timeout,
-            needs_watchdog,
-            checks,
-            notify,
-            of_pool,
-            global,
-            own,
-            first,
-            ip,
-        } = Arc::unwrap_or_clone(spec);
-
-        Item {
-            name,
-            id,
-            prefer,
-            home,
-            placing,
-            policy,
-            mode,
-            stop_timeout,
-            needs_watchdog,
-            stay,
-            checks,
-            notify,
-            of_pool,
-            global,
-            own,
-            first,
-            ip,
-            retired,
-        }
-    }
-
     pub(crate) fn has(&self, property: ItemProperty) -> bool {
         match property {
             ItemProperty::Leased => self.policy.isolated == IsolationPolicy::Drop,

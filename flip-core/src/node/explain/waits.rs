@@ -14,9 +14,9 @@ use crate::base::time::{Time, millis};
 use crate::config::format_mac;
 use crate::node::explain::Observer;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::demand::ItemDemand;
 use crate::node::items::moves::acquisition::AcquireBlocker;
 use crate::node::items::moves::handover::ReleaseBlocker;
-use crate::node::items::steps::next::ItemDemand;
 use crate::node::membership::cases::Case;
 use crate::report::why::WaitReason;
 

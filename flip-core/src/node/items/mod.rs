@@ -12,18 +12,26 @@
 //!  Unclean   `down` failed for an item with a lease, so no other server may take the item
 //! ```
 //!
-//! | folder | its state | its job |
-//! | --- | --- | --- |
-//! | `table` | `ItemTable` | has the state of each item here, and publishes it |
-//! | `fitness` | `FitnessTracker` | says which servers could serve an item, and what is wrong on the others |
-//! | `assignment` | `Assignment` | computes from that, and from the membership, where each item belongs |
-//! | `steps` | `StepQueue` | compares the state with the assignment, and chooses the next action |
-//! | `moves` | `HandoverRequests` | says when an item may be taken from another server, or released to it |
-//! | `hooks` | `RunningHooks` | starts the hooks, at most one for an item, and handles their results |
-//! | `host` | `HostNetwork` | announces and refreshes addresses, and respects those of other tools |
+//! | folder | its job |
+//! | --- | --- |
+//! | `steps` | compares the state with the assignment, and chooses the next action |
+//! | `moves` | says when an item may be taken from another server, or released to it |
+//! | `host` | announces and refreshes addresses, and respects those of other tools |
+//! | `hooks` | starts the hooks, at most one for an item, and handles their results |
+//! | `fitness` | says which servers could serve an item, and what is wrong on the others |
+//! | `assignment` | computes where each item belongs |
+//! | `table` | has the state of each item here, and publishes it |
+//!
+//! A folder imports only those below it, so state that several of them use is in `table`.
+//!
+//! One circle is left: [`Items`] has the state of all folders, and each folder adds methods to it.
+//! Through those a rule can ask a higher folder, as `assignment` asks `fitness`, or a retry of a
+//! hook asks `steps` whether the item is still wanted. Most rules need the state of several
+//! folders, and would otherwise take each as a parameter.
 
 pub(crate) mod assignment;
 pub(crate) mod base;
+pub(crate) mod demand;
 pub(crate) mod fitness;
 pub(crate) mod hooks;
 pub(crate) mod host;

@@ -13,7 +13,7 @@ use crate::node::discovery::ClusterParts;
 use crate::node::explain::Observer;
 use crate::node::gossip::script_facts::ScriptFactUpdate;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::hooks::restart::Restart;
+use crate::node::items::table::local_item::Restart;
 use crate::node::parts::NodeParts;
 use crate::node::replica::requester::Requester;
 

@@ -254,12 +254,12 @@ fn service_restart_remark(present: &Model, wanted: &Model, items: &[AffectedItem
 /// Returns the part of a service that stops for its definition in `wanted`; none if nothing does.
 fn describe_restart(present: &Model, wanted: &Model, at: ItemRef) -> Option<String> {
     let (system, new) = (&wanted.systems[at.system], wanted.item_at(at));
-    let former = present.systems.iter().find(|it| it.hooks.runs_services && it.name == system.name)?;
+    let former = present.systems.iter().find(|it| it.is_service() && it.name == system.name)?;
     let old = &former.items[former.items.position_of(new.id)?];
     if !former.is_same_for_hooks(system) {
         return Some(new.name.clone());
     }
-    if !system.hooks.runs_groups {
+    if !system.is_redefined_in_place() {
         return (!system.are_specs_same_for_hooks(old, new)).then(|| new.name.clone());
     }
 

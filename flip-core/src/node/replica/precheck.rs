@@ -141,9 +141,9 @@ impl Replica {
         let at_stake = items.iter().filter(|item| item.standing > Standing::Unserved).map(id).collect();
         let checks = items.iter().flat_map(|item| config.item_checks(item.at));
         let check_time = checks.map(|check| check.timeout).max().unwrap_or_default().min(MAX_CHECK_TIMEOUT);
-        // The servers run the `preflight` of a group of resources.
-        let has_group = items.iter().any(|item| config.systems[item.at.system].hooks.runs_groups);
-        let check_time = if has_group { MAX_CHECK_TIMEOUT } else { check_time };
+        let has_preflight =
+            items.iter().any(|item| config.systems[item.at.system].has_preflight_of_resources());
+        let check_time = if has_preflight { MAX_CHECK_TIMEOUT } else { check_time };
         let items = items.iter().map(id).collect();
         let inquiry = self.inquiries.open(Question { items, topic: Topic::Precheck(change) }, servers);
 

@@ -13,7 +13,7 @@ struct Folder {
     layers: &'static [&'static str],
 }
 
-const FOLDERS: [Folder; 10] = [
+const FOLDERS: [Folder; 11] = [
     Folder {
         package: "flip-cluster",
         path: &[],
@@ -95,6 +95,12 @@ const FOLDERS: [Folder; 10] = [
         ],
     },
     Folder {
+        package: "flip-core",
+        path: &["node", "items"],
+        // Each folder adds methods to `Items`. The head of the module says why.
+        layers: &["Items", "base demand", "table", "assignment", "fitness", "hooks host", "moves", "steps"],
+    },
+    Folder {
         package: "flip-runtime",
         path: &[],
         layers: &["log os", "net", "clock", "environment state", "driver join", "lifecycle"],
@@ -144,7 +150,7 @@ fn no_crate_imports_a_module_by_its_former_path() {
         assert!(former.contains(&"join"), "no modules were found in the aliases of {library}");
 
         let prefix = format!("{}::", library.replace('-', "_"));
-        for package in ["flip-runtime", "flip-systems", "flip-cluster", "flip-bin", "flip-sim"] {
+        for package in ["flip-runtime", "flip-systems", "flip-cluster", "flip-bin", "tests/sim"] {
             for file in files_in(&Path::new(ROOT).join(package).join("src"), "rs") {
                 // Makes the library the only crate whose paths are found.
                 let text = fs::read_to_string(&file).unwrap();

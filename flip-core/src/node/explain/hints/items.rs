@@ -97,8 +97,7 @@ impl Observer<'_> {
     pub(super) fn ban_hints(&self) -> impl Iterator<Item = OperatorHint> {
         let cx = &self.base.cx;
         let failing = self.base.gossip.facts.failing_items().filter_map(|id| cx.find_item(id));
-        let services: BTreeSet<_> =
-            failing.filter(|at| cx.config.systems[at.system].hooks.runs_services).collect();
+        let services: BTreeSet<_> = failing.filter(|at| cx.config.systems[at.system].is_service()).collect();
 
         let hints = services.into_iter().filter_map(|at| {
             let is_banned = |server: &usize| self.fault_on(*server, at) == Some(FaultKind::Hooks);

@@ -10,8 +10,8 @@ use crate::base::id::ItemRef;
 use crate::base::member_stage::MemberStage;
 use crate::base::time::Time;
 use crate::node::items::Items;
+use crate::node::items::assignment::external_copies::ExternalCopyOwners;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::host::host_items::ExternalCopyOwners;
 use crate::placement::HolderList;
 use crate::placement::eligible::{EligibilitySource, SystemRules};
 

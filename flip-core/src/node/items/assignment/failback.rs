@@ -120,10 +120,9 @@ impl Items {
             && *self.assignment.assigned_holders(base, at) == [base.cx.config.me]
     }
 
-    /// A service counts from the beginning of its start, which may outlast the reboot of its home.
     pub(crate) fn counts_as_arrival(base: &LowerLayers, at: ItemRef, state: ItemState) -> bool {
-        let is_service = base.cx.config.systems[at.system].hooks.runs_services;
-        state == ItemState::Active || (state == ItemState::Acquiring && is_service)
+        let system = &base.cx.config.systems[at.system];
+        state == ItemState::Active || (state == ItemState::Acquiring && system.arrives_when_starting())
     }
 }
 

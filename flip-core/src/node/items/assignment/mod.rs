@@ -8,6 +8,7 @@
 mod cluster_state;
 mod config_skew;
 mod eligibility;
+pub(super) mod external_copies;
 pub(crate) mod failback;
 mod move_cause;
 mod versions;
@@ -28,8 +29,8 @@ use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::Items;
 use crate::node::items::assignment::without_quorum::ReachablePlacement;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::steps::queue::sweep_interval;
 use crate::node::items::table::ItemTable;
+use crate::node::items::table::queue::sweep_interval;
 use crate::placement::{Homes, Placement};
 
 /// The servers to which the items are assigned, and when that is computed again.

@@ -33,91 +33,6 @@ use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::table::ItemTable;
 
-/// The shortest time between two calls after a competing server has gone.
-const MIN_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// When `observe` is called after a start, unless its interval is shorter.
-const EARLY_CALL_DELAYS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(10)];
-
-/// The calls of `observe` for one item.
-#[derive(Debug, Default, Hash)]
-pub(crate) struct MonitorState {
-    /// The interval that the script asks for.
-    script_interval: Option<Duration>,
-    /// When the running call began.
-    started_at: Option<Time>,
-    /// True if that call has begun before its interval was over.
-    is_early: bool,
-    /// When the last call ended.
-    ended_at: Option<Time>,
-    /// When the last call ended, except for early calls while the item may still be starting.
-    interval_from: Option<Time>,
-    since_start: Sighting,
-    /// True if another server may have asked the provider for the item. Other files of `items` set
-    /// this too, to have `observe` called as soon as this server is the sole holder.
-    pub(crate) is_contested: bool,
-    /// When the last contest ended.
-    contested_until: Option<Time>,
-    /// The calls that have failed in a row.
-    failures: u32,
-    /// True if the last call that has not failed did not find the item.
-    was_missing: bool,
-}
-
-/// The results of `observe` for an item since its last `alive` hook.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-enum Sighting {
-    #[default]
-    Nothing,
-    /// Only early calls have missed it, so it may still be starting.
-    MissedEarly,
-    Found,
-}
-
-impl MonitorState {
-    /// Handles a successful `alive` hook, which may ask for an interval.
-    pub(crate) const fn on_started(&mut self, script_interval: Option<Duration>) {
-        self.script_interval = script_interval;
-        self.failures = 0;
-        self.since_start = Sighting::Nothing;
-    }
-
-    /// Returns when the interval is over, for an item that has been active since `active_since`.
-    /// For `hook_timeout` after a contest, each pause is as long as the time since the contest.
-    fn next_regular_call(&self, active_since: Time, interval: Duration, hook_timeout: Duration) -> Time {
-        let last = self.interval_from.map_or(active_since, |ended| ended.max(active_since));
-        let pause = match self.contested_until.map(|until| last.since(until)) {
-            Some(age) if age < hook_timeout => interval.min(age.max(MIN_RECHECK_INTERVAL)),
-            _ => interval,
-        };
-        last + pause
-    }
-
-    fn next_early_call(&self, active_since: Time) -> Option<Time> {
-        EARLY_CALL_DELAYS.into_iter().map(|delay| active_since + delay).find(|at| Some(*at) > self.ended_at)
-    }
-
-    /// Records the result of a call. Returns whether the item is missing although it has had its
-    /// time to start.
-    fn record(&mut self, present: Option<bool>, runs_services: bool, now: Time) -> bool {
-        self.ended_at = Some(now);
-        self.failures = if present.is_some() { 0 } else { self.failures.saturating_add(1) };
-        self.was_missing = present.map_or(self.was_missing, |is_present| !is_present);
-        if present == Some(true) {
-            self.since_start = Sighting::Found;
-        }
-
-        let is_missing = present == Some(false);
-        let may_be_starting = self.is_early && !runs_services && self.since_start != Sighting::Found;
-        if !may_be_starting {
-            self.interval_from = Some(now);
-        } else if is_missing {
-            self.since_start = Sighting::MissedEarly;
-        }
-        is_missing && !may_be_starting
-    }
-}
-
 impl Items {
     /// Asks the driver to call `observe` if that is due, or sets the timer for it.
     pub(crate) fn observe_if_due(&mut self, base: &mut LowerLayers, at: ItemRef) {
@@ -130,10 +45,10 @@ impl Items {
         let monitor = &self.table.item(at).monitor;
         // The config's interval comes first, then the script's, then the default. Without any of
         // them, the item is not monitored.
-        let interval = system.hooks.observe_interval.or(monitor.script_interval);
+        let interval = system.hooks.observe_interval.or(monitor.script_interval());
         let Some(interval) = interval.or(system.hooks.default_observe_interval) else { return };
         // A running call needs no timer, because its result schedules another step of the item.
-        if monitor.started_at.is_some() || base.cx.config.is_paused(at) || !self.is_sole_holder(base, at) {
+        if monitor.is_call_running() || base.cx.config.is_paused(at) || !self.is_sole_holder(base, at) {
             return;
         }
 
@@ -141,25 +56,11 @@ impl Items {
         let interval = spread_interval(interval, id);
         let timeout = base.cx.config.hook_timeout(at.system);
 
-        let now = base.cx.now;
         let item = self.table.item_mut(at);
-        if item.monitor.is_contested {
-            // This server is the sole holder again, so the contest has just ended.
-            item.monitor.is_contested = false;
-            item.monitor.contested_until = Some(now);
-            item.monitor.is_early = false;
-        } else {
-            let regular = item.monitor.next_regular_call(item.since, interval, timeout);
-            let due = item.monitor.next_early_call(item.since).map_or(regular, |early| early.min(regular));
-            if due > now {
-                base.cx.timers.set_earlier(NodeTimer::Item(at), due);
-                return;
-            }
-            item.monitor.is_early = regular > now;
+        match item.monitor.begin_call_if_due(item.since, interval, timeout, base.cx.now) {
+            Ok(()) => self.table.due_observations.push_back(id),
+            Err(due) => base.cx.timers.set_earlier(NodeTimer::Item(at), due),
         }
-
-        item.monitor.started_at = Some(now);
-        self.table.due_observations.push_back(id);
     }
 
     /// Records whether another server may have asked the provider for an item. That is so if
@@ -191,9 +92,9 @@ impl Items {
         self.table.schedule(at);
 
         let item = self.table.item_mut(at);
-        let Some(started_at) = item.monitor.started_at.take() else { return };
-        let runs_services = base.cx.config.systems[at.system].hooks.runs_services;
-        let needs_repair = item.monitor.record(present, runs_services, now);
+        let Some(started_at) = item.monitor.end_call() else { return };
+        let is_up_after_alive = base.cx.config.systems[at.system].is_up_after_alive();
+        let needs_repair = item.monitor.record(present, is_up_after_alive, now);
         // The other servers learn of that from this node's facts.
         self.table.facts_dirty |= self.table.monitor_fault(base, at) != fault_before;
 
@@ -209,7 +110,7 @@ impl Items {
         // item already. So it looks again in a moment, when the cases have shown who is cut off.
         let doubt = base.cx.config.timing.ping_timeout * 2;
         if base.members.cases.values().any(|case| now.since(case.opened) < doubt) {
-            item.monitor.contested_until = Some(now);
+            item.monitor.recheck_from(now);
             return;
         }
 
@@ -247,7 +148,7 @@ impl ItemTable {
     pub(crate) fn monitor_fault(&self, base: &LowerLayers, at: ItemRef) -> Option<FaultKind> {
         let item = self.item(at);
         // A successor may start before the `down` hook has ended, and must know why.
-        if item.state == ItemState::Releasing && item.hooks.giving_up && item.monitor.was_missing {
+        if item.state == ItemState::Releasing && item.hooks.giving_up && item.monitor.was_missing() {
             return Some(FaultKind::Missing);
         }
         if item.state != ItemState::Active {
@@ -255,13 +156,13 @@ impl ItemTable {
         }
 
         let fall = base.cx.config.systems[at.system].hooks.fall;
-        if item.monitor.failures >= fall.max(1) {
+        if item.monitor.failures() >= fall.max(1) {
             return Some(FaultKind::Observe);
         }
 
         // During a freeze, no call could show that the item has come up.
-        let is_starting = item.reason == Reason::Drift || item.monitor.since_start == Sighting::MissedEarly;
-        (is_starting && item.monitor.was_missing && !base.cx.config.is_paused(at))
+        let is_starting = item.reason == Reason::Drift || item.monitor.was_only_missed_early();
+        (is_starting && item.monitor.was_missing() && !base.cx.config.is_paused(at))
             .then_some(FaultKind::Missing)
     }
 }

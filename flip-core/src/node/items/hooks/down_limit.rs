@@ -14,15 +14,7 @@ use crate::interface::Effect;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-
-#[derive(Clone, Copy, Debug, Hash)]
-pub(crate) enum DownLimit {
-    /// The hook may run for as long as the lease is renewed.
-    Lease,
-    /// The item was found here without a lease. After this time, the hook may run only while another
-    /// server has the item: that one has started it already, so an alarm would prevent nothing.
-    Stray { until: Time },
-}
+use crate::node::items::table::local_item::DownLimit;
 
 impl Items {
     /// Returns the rest of an item's `stop_timeout`, if it runs because the lease is lost.

@@ -17,15 +17,13 @@
 
 pub(super) mod down_limit;
 mod observed;
-pub(super) mod post;
-pub(crate) mod restart;
+mod post;
+mod restart;
 mod retry;
-pub(crate) mod running;
-pub(super) mod watchdog;
+mod watchdog;
 
 use std::time::Duration;
 
-use self::watchdog::ItemWatchdog;
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
@@ -36,6 +34,7 @@ use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::table::local_item::LocalItem;
+use crate::node::items::table::watchdog::ItemWatchdog;
 use crate::node::leases::releases::NO_CLAIM;
 
 /// A hook that has ended, with the state that applied only to this run.

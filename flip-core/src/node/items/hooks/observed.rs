@@ -106,8 +106,8 @@ impl Items {
             return;
         }
 
-        // The repair of a service's address would also start what an operator has stopped by hand.
-        let is_paused = base.cx.config.systems[at.system].hooks.runs_services && base.cx.config.is_paused(at);
+        let is_paused =
+            base.cx.config.systems[at.system].skips_repair_when_paused() && base.cx.config.is_paused(at);
         if self.table.item(at).holding.missing && !is_paused {
             self.repair_missing(base, at);
             return;

@@ -9,18 +9,7 @@ use crate::base::id::{ItemId, ItemRef};
 use crate::io::HookAction;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-
-/// A restart that has not begun. A whole one includes one in place.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Restart {
-    /// Only `alive` runs, and the item keeps its lease. The script knows what to stop first.
-    InPlace,
-    /// `alive` only stops the resources that the group has lost, because another item may wait for
-    /// that. [`Self::InPlace`] follows.
-    StopObsolete,
-    /// `down` runs, and the item then comes back as after any release.
-    Whole,
-}
+use crate::node::items::table::local_item::Restart;
 
 impl Items {
     pub(crate) fn request_restart(

@@ -19,7 +19,7 @@ use crate::base::time::{Time, millis};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::steps::next::ItemDemand;
+use crate::node::items::demand::ItemDemand;
 use crate::node::items::table::ItemTable;
 use crate::report::status::FailureStatus;
 

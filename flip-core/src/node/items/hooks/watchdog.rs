@@ -10,59 +10,13 @@
 #[cfg(test)]
 mod tests;
 
-use crate::base::event::{ItemState, Reason};
+use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
-use crate::io::HookAction;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::hooks::restart::Restart;
-use crate::node::items::steps::next::ItemDemand;
-
-/// The history of an item's hooks since it last came here, as far as the watchdog needs it.
-#[derive(Clone, Copy, Debug, Default, Hash)]
-pub(crate) struct ItemWatchdog {
-    state: WatchdogState,
-    /// True from the beginning of a restart or an edit until the item is up again.
-    is_restarting: bool,
-    stop_began: Option<Time>,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-enum WatchdogState {
-    #[default]
-    Disarmed,
-    /// The item was up before it got its fence, and no `alive` hook has succeeded since.
-    Arming,
-    /// The watchdog covers all that may be up.
-    Armed,
-}
-
-impl ItemWatchdog {
-    /// Returns the state for the first hook of an item. If that cannot arm the watchdog, it starts
-    /// nothing.
-    pub(super) fn new(is_arming: bool) -> Self {
-        let state = if is_arming { WatchdogState::Armed } else { WatchdogState::Disarmed };
-        Self { state, ..Self::default() }
-    }
-
-    pub(crate) fn is_armed(self) -> bool {
-        self.state == WatchdogState::Armed
-    }
-
-    pub(super) fn on_hook_started(&mut self, action: HookAction, why: Reason, is_needed: bool, now: Time) {
-        self.is_restarting |= matches!(why, Reason::Redefined | Reason::Removed);
-        if action == HookAction::Down {
-            self.stop_began.get_or_insert(now);
-        } else if action == HookAction::Alive && is_needed && self.state == WatchdogState::Disarmed {
-            self.state = WatchdogState::Arming;
-        }
-    }
-
-    pub(super) fn on_alive_succeeded(&mut self) {
-        *self = Self::new(self.state != WatchdogState::Disarmed);
-    }
-}
+use crate::node::items::demand::ItemDemand;
+use crate::node::items::table::local_item::Restart;
 
 impl Items {
     /// Returns when this host has to reset itself if the item is still here; none if the item has
@@ -70,7 +24,7 @@ impl Items {
     pub(crate) fn reset_deadline(&self, base: &LowerLayers, at: ItemRef) -> Option<Time> {
         let by_lease = base.leases.last_term_with_stop(&base.cx, at)?.reset_deadline()?;
         let item = self.table.item(at);
-        let failing_since = item.watchdog.stop_began.filter(|_| item.state == ItemState::Unclean);
+        let failing_since = item.watchdog.stop_began().filter(|_| item.state == ItemState::Unclean);
 
         // Once the lease is lost, the stop begins anew with its own time.
         let is_planned = base.leases.lease_allows_holding(&base.cx, at, base.cx.now);
@@ -89,7 +43,7 @@ impl Items {
         match self.demand(base, at) {
             _ if base.members.leaving.is_some() => true,
             ItemDemand::Gone(_) => false,
-            _ if item.watchdog.is_restarting => base.gossip.is_drained(&base.cx, base.cx.config.me),
+            _ if item.watchdog.is_restarting() => base.gossip.is_drained(&base.cx, base.cx.config.me),
             demand => demand != ItemDemand::Here || item.hooks.giving_up,
         }
     }
@@ -97,7 +51,7 @@ impl Items {
     /// Follows an edit that has set or removed an item's fence.
     pub(crate) fn on_fence_changed(&mut self, base: &LowerLayers, at: ItemRef) {
         let item = self.table.item_mut(at);
-        item.watchdog.state = WatchdogState::Disarmed;
+        item.watchdog.disarm();
 
         let is_up = matches!(item.state, ItemState::Acquiring | ItemState::Active);
         if is_up && base.cx.config.item_at(at).needs_watchdog {

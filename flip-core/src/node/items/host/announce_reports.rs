@@ -11,29 +11,11 @@ use crate::base::event::{Event, ItemState};
 use crate::base::id::ItemRef;
 use crate::base::time::{Time, millis};
 use crate::config::format_mac;
-use crate::config::index_map::IndexMap;
 use crate::io::AddressResponder;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::table::local_item::AnnouncementState;
+use crate::node::items::table::local_item::{AnnouncementReport, AnnouncementState};
 use crate::report::status::AnnouncementStatus;
-
-/// The newest report of a member about which host answers for an item that is here.
-#[derive(Clone, Copy, Debug, Hash)]
-pub(crate) struct AnnouncementReport {
-    /// The member that has probed the address.
-    by: usize,
-    answered: AddressResponder,
-    received_at: Time,
-}
-
-impl AnnouncementReport {
-    /// Translates the member's position after a config change; none if it has left the config.
-    pub(crate) fn reindex(self, to: &IndexMap) -> Option<Self> {
-        let Self { by, answered, received_at } = self;
-        Some(Self { by: to.server(by)?, answered, received_at })
-    }
-}
 
 impl AnnouncementState {
     /// Discards an earlier confirmation, because a host outside of the cluster uses the address

@@ -38,9 +38,10 @@ use crate::config::{Model, SystemKind, read_conflict};
 use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
+use crate::node::items::assignment::external_copies::ExternalCopyOwners;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::demand::ItemDemand;
 use crate::node::items::host::HostNetwork;
-use crate::node::items::steps::next::ItemDemand;
 
 pub(crate) use self::status::{MAX_LISTED_NAMES, abbreviated_list};
 
@@ -88,30 +89,6 @@ impl ExternalCopies {
         ever_present.retain(|id| unchanged.contains(id));
         maybe_elsewhere.retain(|id| unchanged.contains(id));
         present.len() < before
-    }
-}
-
-/// All external copies in the cluster, as (item, server). Collected once for each placement.
-pub(crate) struct ExternalCopyOwners(BTreeSet<(ItemId, usize)>);
-
-impl ExternalCopyOwners {
-    /// Returns whether any host has an external copy of an item.
-    pub(crate) fn has(&self, id: ItemId) -> bool {
-        self.0.range((id, 0)..=(id, usize::MAX)).next().is_some()
-    }
-
-    pub(crate) fn items(&self) -> impl Iterator<Item = ItemId> {
-        self.0.iter().map(|(id, _)| *id)
-    }
-
-    /// Returns whether placement must keep an item off a server. A *sharded* item belongs on one
-    /// server, so an external copy excludes all servers. A *replicated* item belongs on every
-    /// server, so an external copy excludes only its own host.
-    pub(crate) fn excludes(&self, kind: SystemKind, server: usize, id: ItemId) -> bool {
-        match kind {
-            SystemKind::Shard => self.has(id),
-            SystemKind::Replicate => self.0.contains(&(id, server)),
-        }
     }
 }
 

@@ -3,7 +3,7 @@
 
 mod address_refresh;
 mod announce;
-pub(super) mod announce_reports;
+mod announce_reports;
 pub(crate) mod host_items;
 mod own_address;
 

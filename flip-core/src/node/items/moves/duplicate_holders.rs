@@ -23,13 +23,6 @@ use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 
-/// The record that another server has an item which is here.
-#[derive(Clone, Copy, Debug, Default, Hash)]
-pub(crate) struct DuplicateHolder {
-    /// Since when such a server has been answering this node; none while all of them are silent.
-    heard_since: Option<Time>,
-}
-
 /// The consequence for an item on this server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DuplicateResolution {

@@ -18,11 +18,11 @@ use crate::base::limits::PER_ITEM_CLEANUP_DELAY;
 use crate::base::scale::pause_for;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::config::{IsolationPolicy, Model, ModelItem, ModelSystem, ReleaseMechanism};
+use crate::config::{IsolationPolicy, Model, ModelItem, ModelSystem};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::hooks::restart::Restart;
+use crate::node::items::table::local_item::Restart;
 use crate::rules::lease::{max_requested_lease, quarantine_duration};
 use crate::rules::view::Liveness;
 
@@ -128,7 +128,7 @@ impl FormerDefinitions {
 }
 
 fn script_systems(config: &Model) -> impl Iterator<Item = &ModelSystem> {
-    config.systems.iter().filter(|system| system.release == ReleaseMechanism::Hook && !system.trial)
+    config.systems.iter().filter(|system| system.waits_for_former_items())
 }
 
 impl Items {

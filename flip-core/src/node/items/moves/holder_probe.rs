@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use crate::base::coverage::reached;
 use crate::base::event::{Event, ItemState, Reason};
-use crate::base::id::{ItemRef, ServerHash};
+use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::config::SystemKind;
 use crate::interface::Effect;
@@ -31,6 +31,7 @@ use crate::io::{HookAction, Neighbour};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::table::local_item::{HolderProbe, ProbeResponder};
 
 /// Time that the driver has for a probe. It gets a second attempt, because this process may have
 /// been stopped meanwhile. Then the item is taken: a probe that never finishes must not keep it
@@ -46,30 +47,6 @@ const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// The takeover delay for a host that has an item outside of flip: the item is never taken while
 /// that host answers.
 const INFINITE_TIMEOUT: Duration = Duration::MAX;
-
-/// The probe for a former holder of an item that is to be taken over.
-#[derive(Clone, Copy, Debug, Hash)]
-pub(crate) struct HolderProbe {
-    /// When the probe began; or when it ended, if it has.
-    changed_at: Time,
-    /// The probe has not finished.
-    in_flight: bool,
-    /// The previous probe did not finish either.
-    is_retry: bool,
-    /// The host that answers.
-    pub(crate) responder: Option<ProbeResponder>,
-}
-
-/// A host that answers for an item which is wanted here.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct ProbeResponder {
-    /// None if no member has reported this MAC address yet.
-    pub(crate) server: Option<ServerHash>,
-    pub(crate) mac: [u8; 6],
-    pub(crate) since: Time,
-    /// It did not answer the last probe.
-    missed_last_probe: bool,
-}
 
 /// The decision whether to take the item, by the probes so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

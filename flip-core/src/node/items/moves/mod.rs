@@ -10,6 +10,6 @@ pub(super) mod duplicate_holders;
 pub(crate) mod former_definitions;
 pub(crate) mod handover;
 pub(super) mod handover_requests;
-pub(super) mod holder_probe;
+mod holder_probe;
 mod leased;
 mod leave;

@@ -10,9 +10,10 @@ use crate::base::id::ItemRef;
 use crate::io::HookAction;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::demand::ItemDemand;
 use crate::node::items::moves::acquisition::AcquireBlocker;
 use crate::node::items::moves::duplicate_holders::DuplicateResolution;
-use crate::node::items::steps::next::{ItemDemand, NextStep, next};
+use crate::node::items::steps::next::{NextStep, next};
 
 impl Items {
     /// Carries out the action that [`next`] chooses for an item.

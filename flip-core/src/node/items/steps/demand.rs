@@ -24,7 +24,8 @@ use crate::base::id::ItemRef;
 use crate::config::OnExit;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::steps::next::{ItemDemand, ItemSituation};
+use crate::node::items::demand::ItemDemand;
+use crate::node::items::steps::next::ItemSituation;
 
 impl Items {
     /// Returns the first demand that applies to an item here.
@@ -125,7 +126,7 @@ impl Items {
     fn outlasts_verdict(&self, base: &LowerLayers, at: ItemRef) -> bool {
         let LowerLayers { cx, members, .. } = base;
         let (item, me) = (cx.config.item_at(at), cx.config.me);
-        if item.stop_timeout.is_none() {
+        if !item.outlasts_verdict() {
             return false;
         }
 

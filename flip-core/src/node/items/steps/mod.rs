@@ -2,7 +2,7 @@
 //! runs it (`Items::step_all`) at the end of every input.
 //!
 //! A *step* is one pass of an item's state machine: `demand.rs` says what is wanted, and
-//! `actions.rs` acts on it, usually by starting a hook. `queue.rs` knows which items need a step. A
+//! `actions.rs` acts on it, usually by starting a hook. `turns.rs` chooses the items for a step. A
 //! *sweep* gives many items a step, and with many items it is spread over several inputs.
 //!
 //! When a hook ends, the newest decision counts. Items that may come up have their step before
@@ -12,8 +12,8 @@ mod actions;
 mod demand;
 pub(crate) mod next;
 mod pending_changes;
-pub(super) mod queue;
 mod sweeps;
+mod turns;
 
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
@@ -21,8 +21,8 @@ use crate::base::time::Time;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::steps::next::ItemDemand;
-use crate::node::items::steps::queue::HookPriority;
+use crate::node::items::demand::ItemDemand;
+use crate::node::items::table::queue::HookPriority;
 
 impl Items {
     /// Takes all steps that are due, publishes the facts that they change, and calls `post` hooks.

@@ -14,8 +14,8 @@ use crate::config::ItemProperty;
 use crate::config::index_map::IndexMap;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::steps::next::ItemDemand;
-use crate::node::items::steps::queue::Sweep;
+use crate::node::items::demand::ItemDemand;
+use crate::node::items::table::queue::Sweep;
 
 impl Items {
     /// Returns whether an item with this demand is at rest.

@@ -10,13 +10,9 @@ use crate::base::event::{ItemState, Reason};
 use crate::base::id::ServerHash;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
-use crate::node::items::fitness::monitor::MonitorState;
-use crate::node::items::hooks::down_limit::DownLimit;
-use crate::node::items::hooks::restart::Restart;
-use crate::node::items::hooks::watchdog::ItemWatchdog;
-use crate::node::items::host::announce_reports::AnnouncementReport;
-use crate::node::items::moves::duplicate_holders::DuplicateHolder;
-use crate::node::items::moves::holder_probe::HolderProbe;
+use crate::io::AddressResponder;
+use crate::node::items::table::monitor::MonitorState;
+use crate::node::items::table::watchdog::ItemWatchdog;
 
 /// An item of the config, as it is on this node.
 #[derive(Debug, Hash)]
@@ -60,7 +56,6 @@ pub(crate) struct HookRuns {
     /// called again after that delay. If it succeeds, the delay is the interval of `observe`, the
     /// periodic call that checks whether the item is still here.
     pub(crate) requested_delay: Option<Duration>,
-    /// The condition on which the running `down` hook is cancelled before its timeout.
     pub(crate) down_limit: Option<DownLimit>,
     /// Since when the `alive` hook has asked to be called later.
     pub(crate) deferred_since: Option<Time>,
@@ -73,6 +68,28 @@ pub(crate) struct HookRuns {
     pub(crate) restart: Option<Restart>,
     /// True if its handler has resigned since the last `alive` hook began.
     pub(crate) has_resigned: bool,
+}
+
+/// The condition on which a running `down` hook is cancelled before its timeout.
+#[derive(Clone, Copy, Debug, Hash)]
+pub(crate) enum DownLimit {
+    /// The hook may run for as long as the lease is renewed.
+    Lease,
+    /// The item was found here without a lease. After this time, the hook may run only while another
+    /// server has the item: that one has started it already, so an alarm would prevent nothing.
+    Stray { until: Time },
+}
+
+/// A restart that has not begun. A whole one includes one in place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Restart {
+    /// Only `alive` runs, and the item keeps its lease. The script knows what to stop first.
+    InPlace,
+    /// `alive` only stops the resources that the group has lost, because another item may wait for
+    /// that. [`Self::InPlace`] follows.
+    StopObsolete,
+    /// `down` runs, and the item then comes back as after any release.
+    Whole,
 }
 
 /// The commands of `flip run` that have lately failed right after their start.
@@ -96,6 +113,30 @@ pub(crate) struct AcquisitionState {
     pub(crate) stranded_since: Option<Time>,
 }
 
+/// The probe for a former holder of an item that is to be taken over.
+#[derive(Clone, Copy, Debug, Hash)]
+pub(crate) struct HolderProbe {
+    /// When the probe began; or when it ended, if it has.
+    pub(crate) changed_at: Time,
+    /// The probe has not finished.
+    pub(crate) in_flight: bool,
+    /// The previous probe did not finish either.
+    pub(crate) is_retry: bool,
+    /// The host that answers.
+    pub(crate) responder: Option<ProbeResponder>,
+}
+
+/// A host that answers for an item which is wanted here.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct ProbeResponder {
+    /// None if no member has reported this MAC address yet.
+    pub(crate) server: Option<ServerHash>,
+    pub(crate) mac: [u8; 6],
+    pub(crate) since: Time,
+    /// It did not answer the last probe.
+    pub(crate) missed_last_probe: bool,
+}
+
 /// Reasons for which an active item may have to leave this server.
 #[derive(Debug, Default, Hash)]
 pub(crate) struct HoldingState {
@@ -116,6 +157,13 @@ pub(crate) struct HoldingState {
     /// The hook of such a server may have taken the item away from this host, as where a cloud
     /// routes an address to one host.
     pub(crate) maybe_displaced: bool,
+}
+
+/// The record that another server has an item which is here.
+#[derive(Clone, Copy, Debug, Default, Hash)]
+pub(crate) struct DuplicateHolder {
+    /// Since when such a server has been answering this node; none while all of them are silent.
+    pub(crate) heard_since: Option<Time>,
 }
 
 /// Another server's request that this node release an item.
@@ -144,6 +192,23 @@ pub(crate) struct AnnouncementState {
     pub(crate) failures: u32,
     /// The earliest time for the next one.
     pub(crate) not_before: Option<Time>,
+}
+
+/// The newest report of a member about which host answers for an item that is here.
+#[derive(Clone, Copy, Debug, Hash)]
+pub(crate) struct AnnouncementReport {
+    /// The member that has probed the address.
+    pub(crate) by: usize,
+    pub(crate) answered: AddressResponder,
+    pub(crate) received_at: Time,
+}
+
+impl AnnouncementReport {
+    /// Translates the member's position after a config change; none if it has left the config.
+    fn reindex(self, to: &IndexMap) -> Option<Self> {
+        let Self { by, answered, received_at } = self;
+        Some(Self { by: to.server(by)?, answered, received_at })
+    }
 }
 
 /// Differences between an item and the host that flip did not make.

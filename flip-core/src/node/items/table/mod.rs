@@ -5,11 +5,17 @@
 //! An `ItemRef`, usually called `at`, is an item's position in the config: a system and an index in
 //! it.
 
+pub(super) mod bans;
 mod changes;
 mod history;
-pub(super) mod local_item;
+pub(crate) mod local_item;
+pub(super) mod monitor;
 pub(crate) mod outdated;
 mod own_facts;
+pub(super) mod post_hooks;
+pub(super) mod queue;
+pub(super) mod running_hooks;
+pub(super) mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -21,12 +27,12 @@ use crate::base::time::Time;
 use crate::config::Model;
 use crate::config::index_map::IndexMap;
 use crate::io::HookAction;
-use crate::node::items::fitness::bans::ServiceBans;
-use crate::node::items::hooks::post::PendingPostHooks;
-use crate::node::items::hooks::running::RunningHooks;
-use crate::node::items::moves::holder_probe::ProbeResponder;
-use crate::node::items::steps::queue::{StepQueue, Sweep};
+use crate::node::items::table::bans::ServiceBans;
 use crate::node::items::table::local_item::LocalItem;
+use crate::node::items::table::local_item::ProbeResponder;
+use crate::node::items::table::post_hooks::PendingPostHooks;
+use crate::node::items::table::queue::{StepQueue, Sweep};
+use crate::node::items::table::running_hooks::RunningHooks;
 
 /// All items of the config as this node knows them.
 #[derive(Debug, Default)]

@@ -14,7 +14,7 @@ use crate::base::time::Time;
 use crate::config::{ItemMode, WhenAllFail};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::steps::next::ItemDemand;
+use crate::node::items::demand::ItemDemand;
 
 /// How far an item has come on this server after a change of the config.
 pub(crate) enum Adoption {

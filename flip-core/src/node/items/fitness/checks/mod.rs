@@ -328,7 +328,7 @@ impl CheckTracker {
 /// item whose address the check connects to. `item` is none for a check of the whole system. Only
 /// the holder runs such a check, and the other servers count as fit.
 pub(crate) fn required_item(system: &ModelSystem, item: Option<usize>, check: &Check) -> Option<usize> {
-    if item.is_some_and(|item| system.hooks.runs_services || !system.items[item].first.is_empty()) {
+    if item.is_some_and(|item| system.checks_only_on_holder(&system.items[item])) {
         return item;
     }
 

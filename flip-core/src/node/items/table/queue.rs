@@ -1,13 +1,13 @@
 //! The work queue: items that need a step, and those that wait until another hook of their system
 //! has ended.
 //!
-//! The reconciliation loop (`steps`) calls `Items::step_due_items` at the end of each input,
-//! which is called a *turn* here. An item gets a step in one of three ways:
+//! The item loop (`steps`) takes items from it at the end of each input, which is called a *turn*
+//! here. An item gets a step in one of three ways:
 //!
 //! - It was scheduled singly, because something about it has changed.
 //! - A *sweep*, or round over the items, is under way. It leaves out those whose step would do
-//!   nothing (`sweeps.rs`). With many items, a sweep takes several turns, and the next sweep begins
-//!   only after a pause.
+//!   nothing (`steps/sweeps.rs`). With many items, a sweep takes several turns, and the next sweep
+//!   begins only after a pause.
 //! - It has waited for a *slot*, and one is free now. A system runs only `parallel` hooks at once,
 //!   and a limited number of announcements. Many waiting items may turn out to need no hook, so
 //!   they are spread over several turns too.
@@ -15,7 +15,6 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use crate::base::coverage::reached;
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::limits;
@@ -23,12 +22,6 @@ use crate::base::scale::{Scale, pause_for};
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
 use crate::io::HookAction;
-use crate::node::channel::ctx::NodeTimer;
-use crate::node::items::Items;
-use crate::node::items::base::LowerLayers;
-
-/// A node counts as overloaded if steps have been waiting for this long without a break.
-const MAX_BACKLOG_AGE: Duration = Duration::from_millis(500);
 
 /// The items that a sweep is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -88,92 +81,6 @@ impl HookPriority {
         match state {
             ItemState::Standby | ItemState::Acquiring | ItemState::Failing => Self::MayComeUp,
             ItemState::Active | ItemState::Releasing | ItemState::Unclean => Self::MayGoDown,
-        }
-    }
-}
-
-impl Items {
-    /// Takes one step of each item that needs one. Many items are spread over several turns: this
-    /// node handles no messages during a turn, so a long one would look like a failure.
-    pub(crate) fn step_due_items(&mut self, base: &mut LowerLayers) {
-        if self.table.queue.is_due(base.cx.config.item_count()) {
-            if let Some(sweep) = self.table.queue.due_sweep() {
-                #[cfg(any(test, feature = "sweeps"))]
-                self.check_items_at_rest(base);
-                let items = self.items_to_sweep(base, sweep);
-                self.table.queue.begin_sweep(items, base.members.overload_factor(&base.cx));
-            }
-
-            let mut next = self.table.queue.next_batch();
-            next.retain(|at| !self.can_skip_step(base, *at));
-            self.step_each(base, &next);
-        }
-
-        // Items that have waited for other hooks get the slots that are free now.
-        for system in 0..base.cx.config.systems.len() {
-            while self.has_free_hook_slot(base, system)
-                && let Some(at) = self.table.queue.dequeue_for_hook(system)
-            {
-                self.step(base, at);
-            }
-            while self.table.queue.has_free_announcement_slot(system)
-                && let Some(at) = self.table.queue.dequeue_for_announcement(system)
-            {
-                self.step(base, at);
-            }
-        }
-    }
-
-    /// Takes a step of each of these items: first of those that may come, then of the others.
-    pub(crate) fn step_each(&mut self, base: &mut LowerLayers, items: &[ItemRef]) {
-        for priority in [HookPriority::MayComeUp, HookPriority::MayGoDown] {
-            for at in items {
-                if HookPriority::of(self.table.item(*at).state) == priority {
-                    self.step(base, *at);
-                }
-            }
-        }
-    }
-
-    /// Returns whether another hook of a system may start.
-    pub(crate) fn has_free_hook_slot(&self, base: &LowerLayers, system: usize) -> bool {
-        let limit = base.cx.config.systems[system].hooks.parallel;
-        self.table.queue.systems[system].running < limit
-    }
-
-    /// Returns whether any item can have a step in this turn.
-    pub(crate) fn has_due_items(&self, base: &LowerLayers) -> bool {
-        if self.table.queue.is_due(base.cx.config.item_count()) {
-            return true;
-        }
-        if !self.table.queue.may_dequeue() {
-            return false;
-        }
-
-        self.table.queue.systems.iter().enumerate().any(|(system, queue)| {
-            let can_start_hook = !queue.waiting.is_empty() && self.has_free_hook_slot(base, system);
-            let can_announce =
-                !queue.waiting_to_announce.is_empty() && self.table.queue.has_free_announcement_slot(system);
-            can_start_hook || can_announce
-        })
-    }
-
-    /// Leaves the steps that are still needed to a later turn, so that other inputs come first.
-    pub(crate) fn schedule_next_batch(&mut self, base: &mut LowerLayers) {
-        let has_pending_steps = self.table.queue.pending_step_count(base.cx.config.item_count()) > 0;
-        if !has_pending_steps && self.table.queue.may_dequeue() {
-            self.table.queue.behind_since = None;
-            if let Some(at) = self.table.queue.postponed_sweep_start() {
-                base.cx.timers.set_earlier(NodeTimer::ContinueSteps, at);
-            }
-            return;
-        }
-
-        reached!("scale: steps were left to the next turn");
-        base.cx.timers.set_earlier(NodeTimer::ContinueSteps, base.cx.now);
-        base.leases.note_backlog(&mut base.cx);
-        if base.cx.now > *self.table.queue.behind_since.get_or_insert(base.cx.now) + MAX_BACKLOG_AGE {
-            base.members.expect_load(base.cx.now);
         }
     }
 }
@@ -255,7 +162,7 @@ impl StepQueue {
     }
 
     /// Returns when the sweep begins that waits for the end of a pause.
-    fn postponed_sweep_start(&self) -> Option<Time> {
+    pub(crate) fn postponed_sweep_start(&self) -> Option<Time> {
         (self.requested_sweep.is_some() && self.now < self.next_sweep).then_some(self.next_sweep)
     }
 
@@ -266,7 +173,7 @@ impl StepQueue {
     }
 
     /// Returns the number of steps that are needed if there are this many items.
-    fn pending_step_count(&self, items: usize) -> usize {
+    pub(crate) fn pending_step_count(&self, items: usize) -> usize {
         self.due.len() + self.sweep_remaining.len() + if self.is_sweep_due() { items } else { 0 }
     }
 
@@ -284,19 +191,28 @@ impl StepQueue {
         self.behind_since.is_some()
     }
 
+    /// Notes that this turn leaves steps to the next. Returns since when each turn has done so.
+    pub(crate) fn fall_behind(&mut self, now: Time) -> Time {
+        *self.behind_since.get_or_insert(now)
+    }
+
+    pub(crate) const fn catch_up(&mut self) {
+        self.behind_since = None;
+    }
+
     /// Returns whether the last sweep has ended.
     pub(crate) fn is_sweep_done(&self) -> bool {
         self.sweep_remaining.is_empty() && self.postponed_sweep_start().is_none()
     }
 
     /// Returns the sweep that is to begin now.
-    fn due_sweep(&self) -> Option<Sweep> {
+    pub(crate) fn due_sweep(&self) -> Option<Sweep> {
         self.requested_sweep.filter(|_| self.is_sweep_due() && self.sweep_remaining.is_empty())
     }
 
     /// Begins a sweep over these items, which are in ascending order. `overload_factor` lengthens
     /// the pause between sweeps in an overloaded cluster, and is otherwise 1.
-    fn begin_sweep(&mut self, items: Vec<ItemRef>, overload_factor: u32) {
+    pub(crate) fn begin_sweep(&mut self, items: Vec<ItemRef>, overload_factor: u32) {
         self.requested_sweep = None;
         self.next_sweep = self.now + sweep_interval(items.len()) * overload_factor;
 
@@ -312,7 +228,7 @@ impl StepQueue {
     }
 
     /// Returns the items that have their step in this turn.
-    fn next_batch(&mut self) -> Vec<ItemRef> {
+    pub(crate) fn next_batch(&mut self) -> Vec<ItemRef> {
         self.is_next_batch_allowed = false;
 
         let mut next = Vec::new();
@@ -330,12 +246,12 @@ impl StepQueue {
         self.systems[at.system].waiting.insert((priority, at));
     }
 
-    const fn may_dequeue(&self) -> bool {
+    pub(crate) const fn may_dequeue(&self) -> bool {
         self.dequeued < self.scale.items_per_turn
     }
 
     /// Returns the next item that waits for a slot of its system, unless this turn has had enough.
-    fn dequeue_for_hook(&mut self, system: usize) -> Option<ItemRef> {
+    pub(crate) fn dequeue_for_hook(&mut self, system: usize) -> Option<ItemRef> {
         if !self.may_dequeue() {
             return None;
         }
@@ -346,7 +262,7 @@ impl StepQueue {
     }
 
     /// Returns the next item that waits to be announced, unless this turn has had enough.
-    fn dequeue_for_announcement(&mut self, system: usize) -> Option<ItemRef> {
+    pub(crate) fn dequeue_for_announcement(&mut self, system: usize) -> Option<ItemRef> {
         if !self.may_dequeue() {
             return None;
         }
@@ -356,10 +272,22 @@ impl StepQueue {
         Some(at)
     }
 
+    /// Returns the number of a system's running hooks, without announcements.
+    pub(crate) fn running_in(&self, system: usize) -> usize {
+        self.systems[system].running
+    }
+
+    pub(crate) fn has_waiting_hooks(&self, system: usize) -> bool {
+        !self.systems[system].waiting.is_empty()
+    }
+
+    pub(crate) fn has_waiting_announcements(&self, system: usize) -> bool {
+        !self.systems[system].waiting_to_announce.is_empty()
+    }
+
     /// Returns whether hooks of a system run, or items wait for them.
     pub(crate) fn is_busy(&self, system: usize) -> bool {
-        let queue = &self.systems[system];
-        queue.running > 0 || !queue.waiting.is_empty()
+        self.running_in(system) > 0 || self.has_waiting_hooks(system)
     }
 
     /// Returns whether an item in standby waits for a hook of its system to end.

@@ -27,20 +27,20 @@ impl RunningHooks {
         self.last_id + 1
     }
 
-    pub(super) const fn allocate_id(&mut self) -> u64 {
+    pub(crate) const fn allocate_id(&mut self) -> u64 {
         self.last_id = self.next_id();
         self.last_id
     }
 
     /// Records the start of a hook, and returns its id.
-    pub(super) fn start(&mut self, at: ItemRef, action: HookAction) -> u64 {
+    pub(crate) fn start(&mut self, at: ItemRef, action: HookAction) -> u64 {
         let id = self.allocate_id();
         self.by_id.insert(id, (at, action));
         id
     }
 
     /// Records the end of a hook. Returns none if it is no hook of an item.
-    pub(super) fn finish(&mut self, id: u64) -> Option<(ItemRef, HookAction)> {
+    pub(crate) fn finish(&mut self, id: u64) -> Option<(ItemRef, HookAction)> {
         self.by_id.remove(&id)
     }
 

@@ -1,0 +1,160 @@
+//! The ways in which the node treats a service differently from other items. Each rule asks one
+//! named question here, and never looks at the flags of a script itself.
+//!
+//! These are the answers for a system of each kind with the defaults of edition 2028. `first` is an
+//! address with that key, `script` a user's script without flags, and `systemd` also stands for
+//! `ocf`. The two scripts have no default for `isolated`, and have `drop` here.
+//!
+//! | question | ip | first | run | library | script | systemd | services |
+//! | --- | --- | --- | --- | --- | --- | --- | --- |
+//! | `is_service` | - | - | - | - | - | yes | yes |
+//! | `bans_failed_holders` | - | - | - | - | - | yes | yes |
+//! | `arrives_when_starting` | - | - | - | - | - | yes | yes |
+//! | `is_up_after_alive` | - | - | - | - | - | yes | yes |
+//! | `skips_repair_when_paused` | - | - | - | - | - | yes | yes |
+//! | `checks_only_on_holder` | - | yes | - | - | - | yes | yes |
+//! | `outlasts_verdict` | - | - | - | - | - | - | yes |
+//! | `waits_for_former_items` | - | - | - | - | yes | yes | yes |
+//! | `is_redefined_in_place` | - | - | - | - | - | yes | yes |
+//! | `has_preflight_of_resources` | - | - | - | - | - | yes | yes |
+//!
+//! A user's script with `runs_services = true` gets a "yes" in the first six rows. Any script gets
+//! one for `outlasts_verdict` by a `stop_timeout`, which only `services` has by default.
+//!
+//! The answers are released behaviour, so only a new edition may change one.
+
+use super::model::ItemSpec;
+use super::{ItemStore, ReleaseMechanism, System, SystemKind};
+
+impl<L: ItemStore> System<L> {
+    /// Returns whether messages speak of its items as services, which an edit restarts.
+    pub(crate) const fn is_service(&self) -> bool {
+        self.hooks.runs_services
+    }
+
+    /// Returns whether an item stays away from a server on which it has failed. A replicated item
+    /// can be tried again there without stopping it anywhere else.
+    pub(crate) fn bans_failed_holders(&self) -> bool {
+        self.is_service() && self.kind == SystemKind::Shard
+    }
+
+    /// Returns whether `failback` counts an item as moved from the beginning of its start, which
+    /// may outlast the reboot of its home.
+    pub(crate) const fn arrives_when_starting(&self) -> bool {
+        self.is_service()
+    }
+
+    /// Returns whether `alive` ends only when the item is up, so that an item which `observe`
+    /// misses right afterwards has crashed.
+    pub(crate) const fn is_up_after_alive(&self) -> bool {
+        self.is_service()
+    }
+
+    /// Returns whether a paused item's lost address stays lost. Its repair would also start what an
+    /// operator has stopped by hand.
+    pub(crate) const fn skips_repair_when_paused(&self) -> bool {
+        self.is_service()
+    }
+
+    /// Returns whether an item's own checks can succeed only on its holder, because flip starts
+    /// there what they test.
+    pub(crate) fn checks_only_on_holder(&self, item: &ItemSpec) -> bool {
+        self.is_service() || !item.first.is_empty()
+    }
+
+    /// Returns whether a new or changed item waits until the items that the same edit has ended are
+    /// stopped (rule R16). flip cannot know which resources the items of a script share.
+    pub(crate) fn waits_for_former_items(&self) -> bool {
+        self.release == ReleaseMechanism::Hook && !self.trial
+    }
+
+    /// Returns whether an edit restarts an item only from the first resource that differs, while
+    /// the item keeps its lease.
+    pub(crate) const fn is_redefined_in_place(&self) -> bool {
+        self.hooks.runs_groups
+    }
+
+    /// Returns whether the servers try an edited item's resources before the edit is made.
+    pub(crate) const fn has_preflight_of_resources(&self) -> bool {
+        self.hooks.runs_groups
+    }
+}
+
+impl ItemSpec {
+    /// Returns whether the item stays on a server that was declared down, if that server is back
+    /// before its lease ends. A move would be the longer outage.
+    pub(crate) const fn outlasts_verdict(&self) -> bool {
+        self.stop_timeout.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use crate::config::scripts::{GETS_ADDRESSES, RUNS_GROUPS, RUNS_SERVICES};
+    use crate::config::{
+        self, ConfigOverrides, ConfigSource, EMBEDDED, Model, ModelSystem, NamedScript, RUN_HANDLERS,
+        ScriptFileStatus,
+    };
+
+    /// Loads a system of the kind that a column of the table names.
+    fn system_of(kind: &str) -> ModelSystem {
+        let (run_up, run_down) = RUN_HANDLERS;
+        let address = |item: Value| ("ip", json!({"config": {"interface": "eth0"}, "data": [item]}));
+        let (name, system) = match kind {
+            "ip" => address(json!("10.0.0.50")),
+            "first" => address(json!({"ip": "10.0.0.50", "first": [{"start": "true", "stop": "true"}]})),
+            "run" => ("run", json!({"data": ["x"]})),
+            "library" => {
+                ("s", json!({"alive": run_up, "down": run_down, "config": {EMBEDDED: true}, "data": ["x"]}))
+            }
+            "services" => ("services", json!({"data": [{"name": "x", "unit": "x"}]})),
+            script => ("s", json!({"alive": script, "down": script, "isolated": "drop", "data": ["x"]})),
+        };
+        let servers = ["a", "b", "c"].into_iter().zip(1..);
+        let servers = servers.map(|(id, n)| (id, json!({"ip": format!("10.0.0.{n}"), "systems": [name]})));
+        let text = json!({
+            "edition": 2028, "key": "ab".repeat(32),
+            "servers": Value::from_iter(servers), "cluster": {"system": {name: system}},
+        });
+
+        let flags = ["alive", "down", RUNS_SERVICES, RUNS_GROUPS, GETS_ADDRESSES].map(str::to_owned);
+        let scripts = [("script", 2), ("systemd", 4), ("services_up", 5), ("services_down", 5)]
+            .map(|(name, count)| NamedScript { name, found: ScriptFileStatus::Functions(&flags[..count]) });
+        let overrides = ConfigOverrides { id: Some("a"), scripts: &scripts, ..ConfigOverrides::default() };
+        let loaded = config::load(&ConfigSource { file: kind, text: &text.to_string() }, &overrides);
+        Model::from(&loaded.unwrap().config).systems[0].clone()
+    }
+
+    fn answer(question: &str, system: &ModelSystem) -> bool {
+        match question {
+            "is_service" => system.is_service(),
+            "bans_failed_holders" => system.bans_failed_holders(),
+            "arrives_when_starting" => system.arrives_when_starting(),
+            "is_up_after_alive" => system.is_up_after_alive(),
+            "skips_repair_when_paused" => system.skips_repair_when_paused(),
+            "checks_only_on_holder" => system.checks_only_on_holder(&system.items[0]),
+            "outlasts_verdict" => system.items[0].outlasts_verdict(),
+            "waits_for_former_items" => system.waits_for_former_items(),
+            "is_redefined_in_place" => system.is_redefined_in_place(),
+            "has_preflight_of_resources" => system.has_preflight_of_resources(),
+            other => panic!("the table has a question `{other}`"),
+        }
+    }
+
+    #[test]
+    fn the_table_has_the_answers_of_the_code() {
+        let lines = include_str!("system_traits.rs").lines().filter_map(|line| line.strip_prefix("//! | "));
+        let rows: Vec<Vec<_>> =
+            lines.map(|line| line.split('|').map(|cell| cell.trim_matches([' ', '`'])).collect()).collect();
+        let [kinds, _rule, questions @ ..] = &rows[..] else { panic!("there is no table") };
+
+        for (column, kind) in kinds.iter().enumerate().skip(1).filter(|(_, kind)| !kind.is_empty()) {
+            let system = system_of(kind);
+            for row in questions {
+                assert_eq!(answer(row[0], &system), row[column] == "yes", "{} of {kind}", row[0]);
+            }
+        }
+    }
+}

@@ -1,5 +1,7 @@
-//! The basic tests of the repository as a whole, and of a program with flip-cluster.
+//! The basic tests of the repository as a whole, and of the programs that the manual shows.
 
 mod fuzz_smoke;
+mod native;
+mod process;
 mod repository;
 mod singleton;

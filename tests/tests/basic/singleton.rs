@@ -1,25 +1,13 @@
 //! The program of `docs/embedding.md`, as three processes on loopback.
 
-use std::process::{Child, Command};
-use std::time::Duration;
+use std::process::Command;
 
 use flip_lab::lab::Scratch;
 use flip_lab::local::{KEY, free_port};
 use flip_lab::until::until;
 use rustix::process::{Pid, Signal, kill_process};
 
-const TIMEOUT: Duration = Duration::from_secs(120);
-
-/// A process that is killed when this is dropped.
-struct Member(Child);
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        // It may have ended already.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
+use crate::process::{Process, TIMEOUT};
 
 #[test]
 fn a_leader_leaves_on_sigterm_and_another_follows_with_a_higher_token() {
@@ -28,7 +16,7 @@ fn a_leader_leaves_on_sigterm_and_another_follows_with_a_higher_token() {
     let mut members = seeds.each_ref().map(|addr| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_example-singleton"));
         command.env("SECRET", KEY).env("ADDR", addr).env("SEEDS", seeds.join(","));
-        Member(command.stdout(logs.log(addr).unwrap()).spawn().unwrap())
+        Process(command.stdout(logs.log(addr).unwrap()).spawn().unwrap())
     });
     let token_of = |n: usize| -> Option<u64> {
         let log = logs.read(&seeds[n]);

@@ -4,8 +4,10 @@
 mod client;
 mod judge;
 mod page;
+mod sections;
 mod site;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::time::Instant;
 
@@ -15,18 +17,18 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 
 use self::client::{ADDRESSES, Client};
-use self::page::{Page, Start, Task};
+use self::page::{Page, STEPS_FOLDER, Start, Task};
 use self::site::{Age, Site};
 use crate::support::in_repository;
 
 const TASKS_IN_A_YEAR: usize = 15;
 
-/// Returns the paths of the quick start and of the pages under "Tasks" in the index.
+/// Returns the names of the quick start and of the pages under "Tasks" in the index.
 fn task_pages() -> Vec<String> {
     let index = fs::read_to_string(in_repository("docs/README.md")).unwrap();
     let section = index.split("\n## ").find(|section| section.starts_with("Tasks")).unwrap();
     let links = section.split("](").skip(1).map(|rest| rest.split(')').next().unwrap());
-    ["start.md"].into_iter().chain(links).map(|name| format!("docs/{name}")).collect()
+    ["start.md"].into_iter().chain(links).map(|file| file.trim_end_matches(".md").to_owned()).collect()
 }
 
 /// Types a task while the client runs, and judges the result.
@@ -65,7 +67,7 @@ fn on_cluster(start: Start, work: impl FnOnce(&mut Site) -> Result<()>) -> Resul
 /// Types the tasks of a page that begin with this cluster, one after the other. Those that begin
 /// with nothing each get hosts of their own.
 fn type_page(name: &str, start: Start) -> Result<()> {
-    let mut tasks = Page::read(&format!("docs/{name}.md"))?.tasks;
+    let mut tasks = Page::read(name)?.tasks;
     tasks.retain(|task| task.starts.contains(&start));
     ensure!(!tasks.is_empty(), "no task of {name} begins with {start:?}");
 
@@ -81,8 +83,8 @@ fn type_page(name: &str, start: Start) -> Result<()> {
 /// Types tasks of all pages in a drawn order, on one cluster.
 fn live_a_year(seed: u64) -> Result<()> {
     let mut tasks = Vec::new();
-    for path in task_pages() {
-        tasks.extend(Page::read(&path)?.tasks);
+    for name in task_pages() {
+        tasks.extend(Page::read(&name)?.tasks);
     }
 
     let mut rng = StdRng::seed_from_u64(seed);
@@ -101,7 +103,7 @@ fn live_a_year(seed: u64) -> Result<()> {
 #[test]
 #[ignore = "interop"]
 fn readme_from_nothing() -> Result<()> {
-    type_page("../README", Start::Nothing)
+    type_page("README", Start::Nothing)
 }
 
 #[test]
@@ -251,21 +253,42 @@ fn clouds_on_three() -> Result<()> {
 #[test]
 #[ignore = "system"]
 fn each_block_of_a_task_page_is_typed_or_says_why_not() -> Result<()> {
-    for path in task_pages() {
-        let page = Page::read(&path)?;
+    let mut names = BTreeSet::from_iter(task_pages());
+    for entry in fs::read_dir(in_repository(STEPS_FOLDER))? {
+        names.insert(entry?.file_name().to_string_lossy().trim_end_matches(".steps").to_owned());
+    }
+
+    for name in names {
+        let page = Page::read(&name)?;
         page.untyped.iter().for_each(|block| println!("not typed: {block}"));
 
         for task in &page.tasks {
-            let name = path.trim_start_matches("docs/").trim_end_matches(".md");
             let has_test =
                 |start| include_str!("mod.rs").contains(&format!("type_page({name:?}, Start::{start:?})"));
             ensure!(task.starts.iter().all(has_test), "no test types {} from {:?}", task.name, task.starts);
         }
     }
-
-    let unmarked = Page::parse("page.md", "# Title\n\n```sh\nflip status\n```\n");
-    ensure!(unmarked.is_err_and(|error| error.to_string().starts_with("page.md:3: this block is neither")));
     Ok(())
+}
+
+#[test]
+#[ignore = "system"]
+fn a_page_and_its_steps_have_to_fit() {
+    let page = "# Title\n\n```sh\nflip status\n```\n";
+    let parse = |steps: &str| Page::parse("page", page, &format!("## Title\ntask from three\n{steps}"));
+    assert!(parse("block 1 on web1").is_ok());
+
+    for (steps, expected) in [
+        ("", "page.md:3: page.steps has no step for this block"),
+        ("block 1 on web1\nblock 2 on web1", "page.steps:4 (Title): there is no block 2"),
+        ("block 1 on web1\nblock 1 on web2", "block 1 already has a step"),
+        ("block 1 power off web1", "is no step for a block"),
+        ("on web1", "needs `block N`"),
+        ("## Renamed\nblock 1 on web1", "page.steps:3: the page has no heading `Renamed`"),
+    ] {
+        let error = parse(steps).err().map(|error| format!("{error:#}")).unwrap_or_default();
+        assert!(error.contains(expected), "{steps}: {error}");
+    }
 }
 
 /// `FLIP_SEEDS` is the number of years, which run side by side, and `FLIP_SEED` the first one.
@@ -289,15 +312,16 @@ fn years_of_operation() -> Result<()> {
 #[test]
 #[ignore = "long, because it waits for a cluster that never gets healthy"]
 fn the_judge_rejects_a_server_that_never_votes() -> Result<()> {
-    let recipe = r#"
-        <!-- task from three -->
-        <!-- new host web4 at 10.0.0.4 -->
-        <!-- on web1: flip server add web4 10.0.0.4; cp -p /etc/flip/key /shared
-             flip export | sed '1a "voters": ["web1", "web2", "vote"],' >/shared/cluster.json -->
-        <!-- on web4: cp -p /shared/key /shared/cluster.json /etc/flip; systemctl enable --now flip
-             eventually sh -c 'flip export | grep voters' -->
-        <!-- on web1: flip drain vote; flip server remove vote -->"#;
-    let task = Page::parse("the old recipe", recipe)?.tasks.remove(0);
+    let steps = r#"
+## The old recipe
+task from three
+new host web4 at 10.0.0.4
+on web1: flip server add web4 10.0.0.4; cp -p /etc/flip/key /shared
+    flip export | sed '1a "voters": ["web1", "web2", "vote"],' >/shared/cluster.json
+on web4: cp -p /shared/key /shared/cluster.json /etc/flip; systemctl enable --now flip
+    eventually sh -c 'flip export | grep voters'
+on web1: flip drain vote; flip server remove vote"#;
+    let task = Page::parse("recipe", "# The old recipe", steps)?.tasks.remove(0);
 
     let error = on_cluster(Start::Three, |site| perform(site, &task)).err().context("it has passed")?;
     ensure!(format!("{error:#}").contains("web4: has no vote"), "{error:#}");

@@ -1,12 +1,15 @@
-//! Reads the tasks of a page: its code blocks, and the comments that say what to do with them.
-//! docs/internals/contributing.md explains the notation.
+//! Reads the tasks of a page. The page has the code blocks, and its file in `steps/` says what to
+//! do with them. docs/internals/contributing.md explains the notation.
 
 use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
+use super::sections::{self, Section};
 use crate::support::in_repository;
+
+pub const STEPS_FOLDER: &str = "flip-bin/tests/system/manual/steps";
 
 /// The cluster on which a task begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,7 +22,7 @@ pub enum Start {
 
 #[derive(Clone, Debug)]
 pub struct Task {
-    /// The page, the line and the heading.
+    /// The file of steps, the line and the heading.
     pub name: String,
     pub starts: Vec<Start>,
     /// A command on web1 that tells whether the task fits a cluster with any history. A task
@@ -73,90 +76,81 @@ pub struct Page {
     pub untyped: Vec<String>,
 }
 
-/// A part of a page that matters here.
-enum Part {
-    Heading(String),
-    Comment(String),
-    Block(String),
-}
-
 impl Page {
-    pub fn read(path: &str) -> Result<Self> {
-        Self::parse(path, &fs::read_to_string(in_repository(path))?)
+    /// Reads `README`, or the page with this name in `docs/`.
+    pub fn read(name: &str) -> Result<Self> {
+        let path = if name == "README" { "README.md".to_owned() } else { format!("docs/{name}.md") };
+        let text = fs::read_to_string(in_repository(&path)).context(path)?;
+
+        let path = format!("{STEPS_FOLDER}/{name}.steps");
+        let steps = fs::read_to_string(in_repository(&path)).context(path)?;
+        Self::parse(name, &text, &steps)
     }
 
-    pub fn parse(path: &str, text: &str) -> Result<Self> {
+    pub fn parse(name: &str, text: &str, steps: &str) -> Result<Self> {
         let mut page = Self::default();
-        let mut heading = String::new();
+        let mut sections = sections::of_page(text).with_context(|| format!("{name}.md"))?;
 
-        let mut parts = parts(text).into_iter().peekable();
-        while let Some((line, part)) = parts.next() {
-            match part {
-                Part::Heading(text) => heading = text,
-                Part::Block(_) => {
-                    bail!("{path}:{line}: this block is neither typed, nor marked `not typed: WHY`")
-                }
-                Part::Comment(comment) => {
-                    let mut block = || match parts.next_if(|(_, part)| matches!(part, Part::Block(_))) {
-                        Some((_, Part::Block(block))) => Ok(block),
-                        _ => bail!("no block follows"),
-                    };
-                    let place = format!("{path}:{line} ({heading})");
-                    page.add(&comment, &mut block, line, &place).context(place)?;
-                }
+        let mut current = None;
+        for (line, step) in logical_lines(steps) {
+            let place = format!("{name}.steps:{line}");
+            if let Some(heading) = step.strip_prefix("## ") {
+                let found = sections.iter().position(|section| section.heading == heading);
+                current =
+                    Some(found.with_context(|| format!("{place}: the page has no heading `{heading}`"))?);
+                continue;
             }
+
+            let section =
+                &mut sections[current.with_context(|| format!("{place}: no heading comes first"))?];
+            let place = format!("{place} ({})", section.heading);
+            let (block, step) = take_block(&step, section).context(place.clone())?;
+            page.add(step, block, line, &place).context(place)?;
+        }
+
+        if let Some(line) = sections.iter().find_map(Section::line_of_block_left) {
+            bail!("{name}.md:{line}: {name}.steps has no step for this block, and no `not typed: WHY`");
         }
         Ok(page)
     }
 
-    fn add(
-        &mut self,
-        comment: &str,
-        block: &mut dyn FnMut() -> Result<String>,
-        line: usize,
-        place: &str,
-    ) -> Result<()> {
-        let (head, rest) =
-            comment.split_once(':').map_or((comment, None), |(a, b)| (a, Some(b.trim().to_owned())));
+    fn add(&mut self, step: &str, block: Option<String>, line: usize, place: &str) -> Result<()> {
+        let (head, rest) = step.split_once(':').map_or((step, None), |(a, b)| (a, Some(b.trim().to_owned())));
         let words: Vec<_> = head.split([' ', ',']).filter(|word| !word.is_empty()).collect();
 
-        let action = match (&words[..], rest) {
-            (["not", "typed"], Some(why)) if !why.is_empty() => {
-                block()?;
+        let action = match (block, &words[..], rest) {
+            (Some(_), ["not", "typed"], Some(why)) if !why.is_empty() => {
                 self.untyped.push(format!("{place}: {why}"));
                 return Ok(());
             }
-            (["task", "from", words @ ..], condition) => {
+            (None, ["task", "from", words @ ..], condition) => {
                 let starts = words.strip_suffix(&["if"]).unwrap_or(words).iter().map(|word| start(word));
                 let (name, starts) = (place.to_owned(), starts.collect::<Result<_>>()?);
                 self.tasks.push(Task { name, starts, condition, outage: None, steps: Vec::new() });
                 return Ok(());
             }
-            (["outage", "of", seconds, "s"], None) => {
+            (None, ["outage", "of", seconds, "s"], None) => {
                 self.current()?.outage = Some(Duration::from_secs_f64(seconds.parse()?));
                 return Ok(());
             }
 
-            (["on", hosts @ .., "with", "block"], Some(commands)) => {
-                Action::Run { hosts: hosts.join(" "), commands, input: block()? }
+            (Some(block), ["on", hosts @ ..], None) => Action::Type { hosts: hosts.join(" "), block },
+            (block, ["on", hosts @ ..], Some(commands)) => {
+                Action::Run { hosts: hosts.join(" "), commands, input: block.unwrap_or_default() }
             }
-            (["on", hosts @ ..], Some(commands)) => {
-                Action::Run { hosts: hosts.join(" "), commands, input: String::new() }
+            (Some(json), ["edit"], None) | (None, ["edit"], Some(json)) => Action::Edit(json),
+            (Some(json), ["edit", "systems"], None) => {
+                Action::Edit(format!(r#"{{"cluster": {{"system": {{{json}}}}}}}"#))
             }
-            (["on", hosts @ ..], None) => Action::Type { hosts: hosts.join(" "), block: block()? },
-            (["edit"], Some(json)) => Action::Edit(json),
-            (["edit"], None) => Action::Edit(block()?),
-            (["edit", "systems"], None) => {
-                Action::Edit(format!(r#"{{"cluster": {{"system": {{{}}}}}}}"#, block()?))
-            }
-            ([item, "runs", "where"], Some(test)) => Action::Observe { item: (*item).into(), test },
-            (["new", "host", name, "at", address], None) => {
+            (None, [item, "runs", "where"], Some(test)) => Action::Observe { item: (*item).into(), test },
+            (None, ["new", "host", name, "at", address], None) => {
                 Action::NewHost { name: (*name).into(), address: (*address).into() }
             }
-            (["power", "off", hosts @ ..], None) => Action::PowerOff(hosts.join(" ")),
-            (["power", "on", name], None) => Action::PowerOn((*name).into()),
-            ([name, "reboots"], None) => Action::AwaitReboot((*name).into()),
-            _ => bail!("unknown step `{comment}`"),
+            (None, ["power", "off", hosts @ ..], None) => Action::PowerOff(hosts.join(" ")),
+            (None, ["power", "on", name], None) => Action::PowerOn((*name).into()),
+            (None, [name, "reboots"], None) => Action::AwaitReboot((*name).into()),
+            (None, ..) => bail!("`{step}` is no step, or needs `block N` before it"),
+            (Some(_), ..) => bail!("`{step}` is no step for a block"),
         };
         self.current()?.steps.push(Step { line, action });
         Ok(())
@@ -177,34 +171,21 @@ fn start(word: &str) -> Result<Start> {
     })
 }
 
-/// Returns the parts of a page with their lines. Blocks lose the indent of their fence.
-fn parts(text: &str) -> Vec<(usize, Part)> {
-    let mut parts = Vec::new();
-    let mut lines = text.lines().zip(1..);
+/// Returns the block that a step names with `block N`, if it does, and the rest of the step.
+fn take_block<'a>(step: &'a str, section: &mut Section) -> Result<(Option<String>, &'a str)> {
+    let Some(rest) = step.strip_prefix("block ") else { return Ok((None, step)) };
+    let (position, rest) = rest.split_once(' ').context("expected `block N`, and then a step")?;
+    Ok((Some(section.take_block(position.parse()?)?), rest))
+}
 
-    while let Some((line, number)) = lines.next() {
-        let bare = line.trim_start();
-        let indent = &line[..line.len() - bare.len()];
-
-        if let Some(fence) = ["```", "~~~"].into_iter().find(|fence| bare.starts_with(fence)) {
-            let inner = lines.by_ref().map(|(line, _)| line).take_while(|line| line.trim() != fence);
-            let block = inner.map(|line| line.strip_prefix(indent).unwrap_or(line).to_owned() + "\n");
-            parts.push((number, Part::Block(block.collect())));
-        } else if let Some(begun) = bare.strip_prefix("<!--") {
-            let mut comment = begun.to_owned();
-            while !comment.ends_with("-->")
-                && let Some((line, _)) = lines.next()
-            {
-                comment = comment + "\n" + line.trim();
-            }
-            let comment = comment.trim_end_matches("-->").trim();
-            // These enclose a generated table.
-            if !comment.starts_with("made from ") && comment != "end" {
-                parts.push((number, Part::Comment(comment.to_owned())));
-            }
-        } else if line.starts_with('#') {
-            parts.push((number, Part::Heading(line.trim_start_matches(['#', ' ']).to_owned())));
+/// Returns the headings and steps of a file, with their lines. An indented line continues a step.
+fn logical_lines(text: &str) -> Vec<(usize, String)> {
+    let mut lines: Vec<(usize, String)> = Vec::new();
+    for (line, number) in text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty()) {
+        match lines.last_mut() {
+            Some((_, step)) if line.starts_with(' ') => step.extend(["\n", line.trim()]),
+            _ => lines.push((number, line.trim().to_owned())),
         }
     }
-    parts
+    lines
 }

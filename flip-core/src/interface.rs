@@ -326,6 +326,8 @@ pub enum StateWrite {
     LongestStop(Duration),
     /// The services that have failed on this server. They are stored soon.
     Bans(Vec<u8>),
+    /// In which configs each definition of a script's item was valid. It is stored soon.
+    Definitions(Vec<u8>),
     /// Replaces the catalog's file if `whole`, or else appends to it. Only one such write is in
     /// progress at a time.
     Catalog { id: u64, bytes: Vec<u8>, whole: bool },

@@ -32,6 +32,7 @@ pub use crate::node::gossip::script_facts::{check_fact_limits, check_fact_name};
 pub use crate::node::released::{internal_input, released_output};
 pub use crate::node::setup::{HostSetup, NodeSetup, Protocol};
 pub use crate::report::shell::shell_quote;
+pub use crate::report::stop::StopProgress;
 pub use crate::report::summary::{Headline, HealthSummary};
 pub use crate::report::{counters, link_compat, outages, trial};
 pub use crate::rules::member_fact::{MEMBER_FACT, format_warm_up};

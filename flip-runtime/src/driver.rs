@@ -429,6 +429,7 @@ impl Driver {
             | StateWrite::Flags(_)
             | StateWrite::LongestStop(_)
             | StateWrite::Bans(_)
+            | StateWrite::Definitions(_)
             | StateWrite::LoadedFile(_) => Box::new(drop),
         };
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use flip_core::event::ItemState;
 use flip_core::hint::shell_operand;
 use flip_core::id::ItemId;
-use flip_core::internal::{CommandFailure, FailureKind, ItemAction};
+use flip_core::internal::{CommandFailure, FailureKind, ItemAction, StopProgress};
 use flip_core::why::ItemExplanation;
 use flip_systems::Handle;
 use flip_systems::flip::{CommandError, ProgramRequest};
@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep};
 
 use super::peers::Peers;
 use crate::shared::api::{ResourceStatus, ResourcesResponse};
-use crate::shared::status_queries::{active_servers, is_holding, is_up};
+use crate::shared::status_queries::{active_servers, is_up};
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -165,7 +165,9 @@ impl ItemCommands {
             let config = self.node.config();
             let system = config.systems.iter().find(|system| system.name == why.system);
             let hook_timeout = system.map(|system| system.hook_timeout(&config.timing)).unwrap_or_default();
-            if began.elapsed() > 2 * hook_timeout + config.lease + WAIT_MARGIN {
+            let entry = system.and_then(|system| system.items.iter().find(|entry| entry.name == why.item));
+            let stop_timeout = entry.and_then(|entry| entry.stop_timeout).unwrap_or_default();
+            if began.elapsed() > 2 * hook_timeout + config.lease + stop_timeout + WAIT_MARGIN {
                 return Err(late(format!("{} has not finished yet; {}", why.item, see_why(&why))));
             }
             sleep(POLL_INTERVAL).await;
@@ -268,16 +270,17 @@ impl ItemCommands {
 
 /// Returns the result of a stop; none while it goes on.
 fn stop_result(why: &ItemExplanation) -> Option<CommandResult> {
-    if let Some(holder) = why.holders.iter().find(|holder| holder.state == ItemState::Unclean) {
-        return Some(Err(failed(format!(
-            "{} has failed to stop on {}; {}",
-            why.item,
-            holder.server,
-            see_why(why)
-        ))));
+    let item = &why.item;
+    match StopProgress::of(why) {
+        StopProgress::Pending => None,
+        StopProgress::Failed(on) => {
+            Some(Err(failed(format!("{item} has failed to stop on {on}; {}", see_why(why)))))
+        }
+        StopProgress::Stopped { unconfirmed_on: None } => Some(Ok(format!("{item} is stopped"))),
+        StopProgress::Stopped { unconfirmed_on: Some(on) } => Some(Ok(format!(
+            "{item} is stopped, but {on} does not answer and has not confirmed that; check on {on} before you rely on it"
+        ))),
     }
-    let is_held = why.holders.iter().any(|holder| is_holding(holder.state));
-    (!is_held).then(|| Ok(format!("{} is stopped", why.item)))
 }
 
 /// Returns the result of a start that was requested `age` ago; none while it goes on.

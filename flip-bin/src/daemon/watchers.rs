@@ -157,6 +157,7 @@ impl Publisher {
 
     fn publish(&mut self, offer: Offer) {
         let Offer { snapshot, details, pool_hints, taken_at, arrivals } = offer;
+        let stopping = snapshot.stopping.clone();
         let mut status = snapshot.into_status();
         details.add_to(&mut status);
 
@@ -168,7 +169,12 @@ impl Publisher {
         };
         if self.last.as_ref() != Some(&stable) {
             self.last = Some(stable);
-            self.updates.send_replace(Some(PublishedStatus::new(Arc::new(status), pool_hints, taken_at)));
+            self.updates.send_replace(Some(PublishedStatus::new(
+                Arc::new(status),
+                pool_hints,
+                stopping,
+                taken_at,
+            )));
         }
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use flip_core::Time;
 use flip_core::config::{Config, ItemMode};
 use flip_core::internal::lease::Deadline;
+use flip_core::status::ItemStatus;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -40,20 +41,29 @@ pub struct ItemModes {
     pub modes: BTreeMap<String, ItemMode>,
     /// True if `flip freeze --checks` has paused the checks and repairs of all items.
     pub checks_paused: bool,
+    /// The stopped items that a server may still run, each as `system/item`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stopping: Vec<String>,
 }
 
 impl ItemModes {
-    pub fn of(config: &Config) -> Self {
+    pub fn of(config: &Config, stopping: Vec<String>) -> Self {
         let items =
             config.systems.iter().flat_map(|system| system.items.iter().map(move |item| (system, item)));
         let items = items.filter(|(_, item)| item.mode != ItemMode::Running && !item.retired);
         let modes =
             items.map(|(system, item)| (format!("{}/{}", system.name, item.name), item.mode)).collect();
-        Self { modes, checks_paused: config.checks_pause }
+        Self { modes, checks_paused: config.checks_pause, stopping }
     }
 
     pub fn get(&self, system: &str, item: &str) -> ItemMode {
         self.modes.get(&format!("{system}/{item}")).copied().unwrap_or_default()
+    }
+
+    /// Returns the state to show for a stopped item that no server reports.
+    pub fn state_of_stopped(&self, item: &ItemStatus) -> &'static str {
+        let is_stopping = self.stopping.contains(&format!("{}/{}", item.system, item.item));
+        if is_stopping { "stopping" } else { ItemMode::Stopped.name() }
     }
 
     /// Returns whether flip would notice the failure of each item that should run.

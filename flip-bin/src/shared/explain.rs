@@ -7,6 +7,7 @@ use std::fmt::Write;
 
 use flip_core::event::ItemState;
 use flip_core::hint::shell_operand;
+use flip_core::internal::StopProgress;
 use flip_core::status::Status;
 use flip_core::why::{
     CandidateServer, CaseExplanation, HomeExplanation, ItemExplanation, MoveKind, MoveSummary,
@@ -45,7 +46,7 @@ pub fn render_stopped(why: &ItemExplanation) -> String {
     let mut out = format!("{} of {}, as seen by {}\n", why.item, why.system, why.node);
     section(&mut out, "Now", &describe_holders(why));
     section(&mut out, "Placement", &[format!("stopped until flip item start {}", shell_operand(&why.item))]);
-    if !why.holders.is_empty() {
+    if StopProgress::of(why) != (StopProgress::Stopped { unconfirmed_on: None }) || !why.holders.is_empty() {
         section(&mut out, "Pending", &describe_waits(why));
     }
     section(&mut out, "Last moves", &describe_moves(why));
@@ -275,6 +276,19 @@ fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
             )
         }
         WaitReason::Notify { server } => format!("waiting for the `notify` program on {server}"),
+        WaitReason::FormerDefinition { item, on } => {
+            format!(
+                "waiting until {item} has stopped on {on}, because an edit may have moved a part of it here"
+            )
+        }
+        WaitReason::Clearance => "waiting until the voters allow its new definition to start".to_owned(),
+        WaitReason::Stopping { on: Some(on) } => {
+            format!("{on} may still run it; waiting until {on} has released it, or its time to stop is over")
+        }
+        WaitReason::Stopping { on: None } => {
+            "waiting until a quorum confirms that no server has its lease".to_owned()
+        }
+        WaitReason::UnconfirmedStop { on } => format!("{on} does not answer, and has not confirmed the stop"),
         WaitReason::ReplacedSystem => {
             "its system replaces another one, which some member still serves; update or stop that member"
                 .to_owned()

@@ -69,6 +69,8 @@ pub struct StoredNodeState {
     pub voter_state: StoredVoterState,
     pub has_leftover_commands: bool,
     pub bans: Vec<u8>,
+    /// The last [`StateWrite::Definitions`](crate::internal::StateWrite::Definitions).
+    pub definitions: Vec<u8>,
     pub longest_stop: Duration,
 }
 
@@ -82,6 +84,7 @@ impl StoredNodeState {
         voter_state: StoredVoterState::Empty,
         has_leftover_commands: false,
         bans: Vec::new(),
+        definitions: Vec::new(),
         longest_stop: Duration::ZERO,
     };
 }
@@ -274,6 +277,7 @@ impl Server {
             voter_state,
             has_leftover_commands,
             bans,
+            definitions,
             longest_stop,
         } = stored;
 
@@ -304,7 +308,13 @@ impl Server {
             keys,
             flags,
             longest_lease,
-            host: HostSetup { has_leftover_commands, bans, longest_stop, ..HostSetup::in_process() },
+            host: HostSetup {
+                has_leftover_commands,
+                bans,
+                definitions,
+                longest_stop,
+                ..HostSetup::in_process()
+            },
             is_federation: false,
         }
     }

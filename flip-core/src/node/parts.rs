@@ -26,6 +26,7 @@ use std::sync::Arc;
 use crate::base::event::Event;
 use crate::base::time::Time;
 use crate::config::Model;
+use crate::interface::StateWrite;
 use crate::interface::{HostState, NodeInput};
 use crate::node::discovery::Discovery;
 use crate::node::items::Items;
@@ -245,6 +246,10 @@ impl NodeParts {
         replica.poll_inquiries(base, items);
         items.send_new_releases(base);
         base.gossip.store_flags(&mut base.cx);
+        base.leases.set_unclean(base.gossip.unclean_items());
+        if let Some(bytes) = base.cx.definitions.take_unstored() {
+            base.cx.emit(StateWrite::Definitions(bytes));
+        }
         base.flush();
 
         #[cfg(any(test, feature = "sweeps"))]
@@ -293,9 +298,14 @@ impl NodeParts {
         // this server. Note those systems first, so that `restore_participation` can add them
         // again.
         self.replica.note_participation();
-        self.items.former.on_config(&mut self.base, &self.replica.adoption.wanted, &config);
+        let may_files_differ = self.replica.note_file();
+        let (base, old) = (&mut self.base, &self.replica.adoption.wanted);
+        let redefined = base.leases.update_definitions(&mut base.cx, old, &config);
+        self.items.former.on_config(base, (old, &config), may_files_differ);
+
         let what = self.replica.set_wanted_config(config);
         self.replica.apply_config(&mut self.base, &mut self.items);
+        self.items.on_definitions_changed(&mut self.base, &redefined);
         self.replica.restore_participation(&mut self.base);
         if change == ConfigChange::Own {
             self.items.table.schedule_all();

@@ -274,7 +274,8 @@ fn released_write(write: StateWrite) -> Option<Output> {
         StateWrite::LoadedFile(_)
         | StateWrite::VoterState(_)
         | StateWrite::LongestStop(_)
-        | StateWrite::Bans(_) => return None,
+        | StateWrite::Bans(_)
+        | StateWrite::Definitions(_) => return None,
     })
 }
 

@@ -32,6 +32,7 @@ use crate::node::membership::seeds::SeedDiscovery;
 use crate::node::parts::NodeParts;
 use crate::node::replica::ReplicaManager;
 use crate::node::voters::VoterAgreement;
+use crate::rules::lease::definitions::DefinitionHistory;
 use crate::rules::swim::Swim;
 use crate::wire::seal::PacketSealer;
 use crate::wire::stored::{StoredFlags, StoredKeys, StoredVoterState};
@@ -90,6 +91,8 @@ pub struct HostSetup {
     pub has_leftover_commands: bool,
     /// The last [`StateWrite::Bans`]; empty if there was none.
     pub bans: Vec<u8>,
+    /// The last [`StateWrite::Definitions`]; empty if there was none.
+    pub definitions: Vec<u8>,
     /// The last [`StateWrite::LongestStop`]; zero if there was none.
     pub longest_stop: Duration,
     /// The privileges that the process has kept, if it has dropped any. Edits that need more are
@@ -111,6 +114,7 @@ impl HostSetup {
             leftovers: Vec::new(),
             has_leftover_commands: false,
             bans: Vec::new(),
+            definitions: Vec::new(),
             longest_stop: Duration::ZERO,
             retained_privileges: None,
             scripts: None,
@@ -150,6 +154,7 @@ impl Node {
             leftovers,
             has_leftover_commands,
             bans,
+            definitions,
             longest_stop,
             retained_privileges,
             scripts,
@@ -159,6 +164,12 @@ impl Node {
         let mut parts = NodeParts::new(config, generation, seed, keys, scale, now);
         parts.base.cx.is_federation = is_federation;
         parts.base.cx.wall_clock_at_start_ms = wall_clock_ms;
+        if !definitions.is_empty() {
+            // This comes first, because the flags of removed items are kept by it.
+            let cx = &mut parts.base.cx;
+            cx.definitions = DefinitionHistory::restore(&definitions);
+            cx.definitions.update(None, &cx.config);
+        }
         if let Some(flags) = flags {
             parts.base.gossip.load_flags(&parts.base.cx, &flags);
         }
@@ -191,6 +202,7 @@ impl Node {
             Protocol::Legacy { catalog, local } => parts.restore_catalog(catalog, local),
             Protocol::FixedConfig => {}
         }
+        parts.replica.note_file();
         if let Some(privileges) = retained_privileges {
             parts.replica.set_retained_privileges(privileges);
         }
@@ -254,6 +266,7 @@ impl NodeParts {
         let mut cx = Ctx::new(config, generation, seals, rng, scale, now);
 
         cx.has_health_checks = items.fitness.has_checks();
+        cx.definitions.update(None, &cx.config);
         members.start(&mut cx, full_mesh);
         // A node of the library may have found an older key in its state dir. That key is dropped
         // once the node has a quorum and no server uses it; a timer repeats the check.
@@ -267,6 +280,7 @@ impl NodeParts {
         }
 
         let mut base = LowerLayers { cx, members, gossip, leases };
+        base.leases.update_stop_checks(&mut base.cx);
         items.initialize(&mut base);
         // A system waits while other members run another version of it.
         items.choose_versions(&mut base);

@@ -48,14 +48,16 @@ impl Status {
             format!("this server has just started, and will grant leases in {} s", left.div_ceil(1000))
         });
 
-        // A stray copy is the reason why its item is not placed.
-        let misplaced =
-            self.items.iter().filter(|item| item.stray_copy_on().is_none() && !is_correctly_placed(item));
+        // A stray or unclean copy is the reason why its item is not placed.
+        let misplaced = self.items.iter().filter(|item| {
+            item.stray_copy_on().is_none() && item.second_copy().is_none() && !is_correctly_placed(item)
+        });
         let (unheld, moving): (Vec<_>, Vec<_>) = misplaced.partition(|item| is_unheld(item));
 
         self.own_link_problem()
             .into_iter()
             .chain(quorum)
+            .chain(self.items.iter().filter_map(describe_second_copy))
             .chain(self.describe_unheld_items(&unheld))
             .chain(self.unhealthy_items())
             .chain(self.stray_copies())
@@ -258,6 +260,11 @@ impl Status {
         };
         Some(outcome.to_owned())
     }
+}
+
+fn describe_second_copy(item: &ItemStatus) -> Option<String> {
+    let (active, unclean) = item.second_copy()?;
+    Some(format!("{} is active on {active}, and may still run on {unclean} too", item.item))
 }
 
 fn member_problem(member: &MemberStatus) -> Option<String> {

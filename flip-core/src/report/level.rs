@@ -12,7 +12,7 @@ impl Status {
     /// standby.
     #[must_use]
     pub fn level(&self) -> HealthLevel {
-        if !self.items.iter().all(ItemStatus::is_served_or_exempt) {
+        if !self.items.iter().all(|item| item.is_served_or_exempt() && item.second_copy().is_none()) {
             HealthLevel::Critical
         } else if self.healthy() && self.exposed.as_ref().is_some_and(Vec::is_empty) {
             HealthLevel::Ok
@@ -68,6 +68,13 @@ impl ItemStatus {
     #[must_use]
     pub fn needs_holder(&self) -> bool {
         !(self.trial || self.parked || self.retired || (self.both && self.outside.is_some()))
+    }
+
+    /// Returns a server on which the item is active, and another one on which it is unclean.
+    pub(crate) fn second_copy(&self) -> Option<(&str, &str)> {
+        let unclean = self.unclean_on.as_deref()?;
+        let active = self.holders.iter().find(|it| it.state == ItemState::Active && it.server != unclean)?;
+        Some((&active.server, unclean))
     }
 
     /// Returns the host that has the item outside of flip, if that is a conflict.

@@ -21,6 +21,7 @@ pub mod outages;
 pub mod record;
 pub(crate) mod shell;
 pub mod status;
+pub(crate) mod stop;
 pub(crate) mod summary;
 pub mod trial;
 pub mod why;

@@ -352,6 +352,25 @@ pub enum WaitReason {
         /// Id of the server.
         server: String,
     },
+    /// An edit may have given it a resource of another item, which has to stop first.
+    FormerDefinition {
+        /// That item.
+        item: String,
+        /// The server on which that item may still run.
+        on: String,
+    },
+    /// An edit has changed it, and the voters have not yet allowed its new definition to start.
+    Clearance,
+    /// An operator has stopped or removed it, but a server may still have its lease.
+    Stopping {
+        /// That server, if it is known.
+        on: Option<String>,
+    },
+    /// An operator has stopped it, and its last holder has fallen silent without confirming that.
+    UnconfirmedStop {
+        /// That server.
+        on: String,
+    },
     /// A reason that was added in a later release of flip.
     #[serde(other)]
     Other,

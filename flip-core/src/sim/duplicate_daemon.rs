@@ -294,6 +294,7 @@ impl SimWorld {
                 | StateWrite::Flags(_)
                 | StateWrite::LongestStop(_)
                 | StateWrite::Bans(_)
+                | StateWrite::Definitions(_)
                 | StateWrite::LoadedFile(_),
             )
             | NodeOutput::Effect(

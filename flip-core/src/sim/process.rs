@@ -100,6 +100,7 @@ impl SimWorld {
             voter_state: host.voter_state.clone(),
             has_leftover_commands: false,
             bans: Vec::new(),
+            definitions: Vec::new(),
             longest_stop: Duration::ZERO,
         };
         let run = DaemonRun { stored, generation, wall_clock_ms: wall, entropy: seed };
@@ -646,7 +647,10 @@ impl SimWorld {
             }
             StateWrite::Catalog { id, bytes, whole } => self.store_catalog(index, id, bytes, whole),
             // Only the fleet has files that are merged.
-            StateWrite::LoadedFile(_) | StateWrite::LongestStop(_) | StateWrite::Bans(_) => {}
+            StateWrite::LoadedFile(_)
+            | StateWrite::LongestStop(_)
+            | StateWrite::Bans(_)
+            | StateWrite::Definitions(_) => {}
             StateWrite::VoterState(bytes) => self.store_voter_state(index, bytes),
         }
     }

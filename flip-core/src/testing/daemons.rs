@@ -63,7 +63,9 @@ fn file_of(config: &Config) -> String {
     });
 
     let text = without_nulls(file).to_string();
-    let loaded = read_file(&text).config;
+    let mut loaded = read_file(&text).config;
+    // Only the loader works this out, from settings that are compared themselves.
+    loaded.systems.iter_mut().for_each(|system| system.hooks.shared_settings_hash = None);
     let [loaded, built] = [&loaded, config]
         .map(|config| format!("{:#?}", (&config.timing, &config.rules, &config.voters, &config.systems)));
     assert_eq!(loaded.lines().zip(built.lines()).find(|(loaded, built)| loaded != built), None);

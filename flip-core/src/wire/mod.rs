@@ -6,6 +6,7 @@
 //! the formats of state files.
 
 pub(crate) mod bootstrap;
+pub(crate) mod definitions;
 pub mod filter;
 pub mod fragments;
 #[cfg(test)]

@@ -9,6 +9,7 @@
 
 use bincode::{Decode, Encode};
 
+use super::definitions::{DefinitionTerms, DefinitionVote, StoppedItems};
 use super::message::{Claim, EntriesAck, RenewRequest};
 use crate::base::codec;
 use crate::base::voter_set::{ClusterFounding, DiskId, SetId, VoterSet};
@@ -29,9 +30,15 @@ const STATE_MAGIC: &[u8] = b"flip voters 1\n";
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum VoterMessage {
     /// With `want`, the receiver answers with its own status.
-    Status { status: VoterStatus, want: bool },
+    Status {
+        status: VoterStatus,
+        want: bool,
+    },
     /// The newest set that the sender knows, and whether it sees a majority of it.
-    Set { set: VoterSet, has_quorum: bool },
+    Set {
+        set: VoterSet,
+        has_quorum: bool,
+    },
     /// Paxos, phase 1a.
     Prepare(Instance, ProposalNumber),
     /// Paxos, phase 2a.
@@ -59,6 +66,12 @@ pub(crate) enum VoterMessage {
     ClaimWithStop(SetId, DiskId, Option<u64>, Claim, StopTerms),
     /// Follows each status of a member that has no state dir (V13).
     Stateless,
+    /// Like [`Self::ClaimWithStop`], for items of scripts. It has the definition of each (R16).
+    ClaimWithDefinitions(SetId, DiskId, Option<u64>, Claim, Option<StopTerms>, Vec<(u64, DefinitionTerms)>),
+    DefinitionVote(DefinitionVote),
+    /// Asks the voter with this disk which of these items run nowhere (R18).
+    StopQuestion(SetId, DiskId, StoppedItems),
+    StopAnswer(StoppedItems),
 }
 
 /// The terms of a claim for items with a `stop_timeout`.

@@ -20,7 +20,7 @@ use flip_core::{Node, Time};
 
 use super::addresses::AddressCache;
 use super::catalog::LOADED_FILE;
-use super::writer::BANS_FILE;
+use super::writer::{BANS_FILE, DEFINITIONS_FILE};
 use super::{BOOTSTRAP_FILE, PendingStateWrites, StateDir, StateWriter, StoreCallback};
 use crate::os::lock;
 
@@ -47,6 +47,7 @@ impl StateDir {
             flags: self.load_flags()?,
             has_leftover_commands: self.commands_may_be_running(),
             bans: self.read(BANS_FILE, MAX_CATALOG_FILE_LEN)?.unwrap_or_default(),
+            definitions: self.read(DEFINITIONS_FILE, MAX_CATALOG_FILE_LEN)?.unwrap_or_default(),
         })
     }
 }
@@ -126,6 +127,7 @@ impl StateStore {
             StateWrite::Keys(keys) => self.retries.store_keys(&self.dir, &keys),
             StateWrite::Flags(flags) => self.writer.store_flags(&flags),
             StateWrite::Bans(bytes) => self.writer.store_bans(bytes),
+            StateWrite::Definitions(bytes) => self.writer.store_definitions(bytes),
             StateWrite::Catalog { bytes, whole, .. } => self.writer.store_catalog(bytes, whole, done),
             StateWrite::LoadedFile(bytes) => self.writer.store_loaded_file(bytes),
             StateWrite::VoterState(bytes) => self.writer.store_voter_state(bytes, done),

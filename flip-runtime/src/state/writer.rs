@@ -44,6 +44,7 @@ impl StateDir {
 
 /// The file with the services that have failed on this server.
 pub(super) const BANS_FILE: &str = "bans";
+pub(super) const DEFINITIONS_FILE: &str = "definitions";
 
 enum WriteJob {
     /// A write of the catalog, and the callback for its result.
@@ -60,6 +61,7 @@ enum WriteJob {
     /// A write of the config file that was merged last.
     LoadedFile(Vec<u8>),
     Bans(Vec<u8>),
+    Definitions(Vec<u8>),
     /// A write of the newest flags.
     Flags,
     /// Answered once all earlier jobs are done.
@@ -98,6 +100,11 @@ impl StateWriter {
     pub(crate) fn store_bans(&self, bytes: Vec<u8>) {
         // The thread exits only when this writer is dropped.
         let _ = self.jobs.send(WriteJob::Bans(bytes));
+    }
+
+    pub(crate) fn store_definitions(&self, bytes: Vec<u8>) {
+        // The thread exits only when this writer is dropped.
+        let _ = self.jobs.send(WriteJob::Definitions(bytes));
     }
 
     /// Queues a write of the flags.
@@ -171,6 +178,14 @@ impl WriteWorker {
                     tracing::warn!(
                         "cannot write {}; after a restart, this server may not know which services have failed here",
                         self.describe_error(BANS_FILE, &error)
+                    );
+                }
+            }
+            WriteJob::Definitions(bytes) => {
+                if let Err(error) = replace_file(&self.dir, DEFINITIONS_FILE, &bytes) {
+                    tracing::warn!(
+                        "cannot write {}; after a restart, this server may not know which services have to wait for a removed one",
+                        self.describe_error(DEFINITIONS_FILE, &error)
                     );
                 }
             }

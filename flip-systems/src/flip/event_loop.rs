@@ -380,9 +380,9 @@ impl EffectHandler for EventLoop {
             // `Program` has no method to store the config file that was merged last. So at each
             // start, the node merges its file as a server without stored state does.
             StateWrite::LoadedFile(_) => {}
-            // Nor has it one for bans, which then end with the process, or for times to stop, of
-            // which a restart then knows those of its config.
-            StateWrite::Bans(_) | StateWrite::LongestStop(_) => {}
+            // Nor has it one for bans and former definitions, which then end with the process, or
+            // for times to stop, of which a restart then knows those of its config.
+            StateWrite::Bans(_) | StateWrite::Definitions(_) | StateWrite::LongestStop(_) => {}
             StateWrite::VoterState(bytes) => self.program.store_voter_state(bytes, done),
         }
     }

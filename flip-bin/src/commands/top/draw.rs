@@ -14,6 +14,7 @@ use ratatui::widgets::{Block, Cell, Clear, List, ListState, Paragraph, Row, Tabl
 use super::model::{CommandAnswer, EventLine, TopModel, TopPane, TopPopup, TopRequest};
 use crate::commands::status::table::{self, describe_trial, format_loss};
 use crate::commands::table::{GREEN, RED, YELLOW};
+use crate::shared::api::ItemModes;
 use crate::shared::durations::format_millis;
 use crate::shared::status_queries::active_servers;
 
@@ -225,7 +226,7 @@ fn suspect_line(member: &MemberStatus) -> Option<Line<'static>> {
 }
 
 fn draw_items(frame: &mut Frame, model: &TopModel, area: Rect) {
-    let rows = model.items().map(|item| item_row(item, model.modes.get(&item.system, &item.item)));
+    let rows = model.items().map(|item| item_row(item, &model.modes));
     let widths = [Length(10), Fill(2), Fill(1), Length(10), Length(11), Fill(2)];
     let names = ["SYSTEM", "ITEM", "HOLDER", "STATE", "SINCE", "NOTES"];
     let header = Row::new(names).style(header_style(TopPane::Items, model));
@@ -245,7 +246,8 @@ const fn state_rank(state: ItemState) -> u8 {
 }
 
 /// Returns the row of an item, with its holder or the server that is closest to holding it.
-fn item_row(item: &ItemStatus, mode: ItemMode) -> Row<'static> {
+fn item_row(item: &ItemStatus, modes: &ItemModes) -> Row<'static> {
+    let mode = modes.get(&item.system, &item.item);
     // `outside` names the host that has an item without flip.
     if item.trial {
         let holder = item.outside.as_deref().unwrap_or("-");
@@ -259,7 +261,7 @@ fn item_row(item: &ItemStatus, mode: ItemMode) -> Row<'static> {
         Some(holder) if holder.state == ItemState::Active && mode == ItemMode::Paused => {
             (mode.name(), Color::Yellow)
         }
-        None if mode == ItemMode::Stopped => (mode.name(), Color::Yellow),
+        None if mode == ItemMode::Stopped => (modes.state_of_stopped(item), Color::Yellow),
         Some(holder) => (holder.state.name(), colour_of(table::item_style(holder.state))),
         None if item.outside.is_some() && item.needs_holder() => ("outside", Color::Yellow),
         None if item.outside.is_some() => ("outside", Color::Green),

@@ -10,8 +10,10 @@ use axum::Extension;
 use axum::extract::State;
 use bytes::Bytes;
 use flip_core::Time;
+use flip_core::config::ItemMode;
 use flip_core::config::{Config, SystemKind};
 use flip_core::hint::OperatorHint;
+use flip_core::internal::StopProgress;
 use flip_core::internal::{HealthSummary, ItemSelection, PartialStatus};
 use flip_core::status::{HealthLevel, ItemStatus, KeyStatus, MemberStatus, Status};
 use flip_systems::flip::CommandError;
@@ -59,6 +61,8 @@ impl<'a> StatusResponse<'a> {
 pub struct PublishedStatus {
     status: Arc<Status>,
     pool_hints: Vec<PoolHint>,
+    /// As [`ItemModes::stopping`].
+    stopping: Vec<String>,
     /// The status is no older than this.
     taken_at: Time,
     for_admins: OnceLock<Bytes>,
@@ -66,10 +70,16 @@ pub struct PublishedStatus {
 }
 
 impl PublishedStatus {
-    pub(crate) fn new(status: Arc<Status>, pool_hints: Vec<PoolHint>, taken_at: Time) -> Arc<Self> {
+    pub(crate) fn new(
+        status: Arc<Status>,
+        pool_hints: Vec<PoolHint>,
+        stopping: Vec<String>,
+        taken_at: Time,
+    ) -> Arc<Self> {
         Arc::new(Self {
             status,
             pool_hints,
+            stopping,
             taken_at,
             for_admins: OnceLock::new(),
             for_readers: OnceLock::new(),
@@ -78,7 +88,16 @@ impl PublishedStatus {
 
     async fn current(api: &ApiState) -> Result<Arc<Self>, ApiError> {
         let asked_at = clock::now();
-        Ok(Self::new(current_status(api).await?, api.pool_problems.hints(), asked_at))
+        let status = current_status(api).await?;
+
+        let mut stopping = Vec::new();
+        let modes = ItemModes::of(&api.node.config(), Vec::new()).modes;
+        for (item, _) in modes.into_iter().filter(|(_, mode)| *mode == ItemMode::Stopped) {
+            if api.node.why(&item).await.is_ok_and(|why| StopProgress::of(&why) == StopProgress::Pending) {
+                stopping.push(item);
+            }
+        }
+        Ok(Self::new(status, api.pool_problems.hints(), stopping, asked_at))
     }
 
     /// Returns the status as a client with this role gets it.
@@ -103,8 +122,11 @@ impl PublishedStatus {
         let event = cached.get_or_init(|| {
             let status = self.for_role(role);
             // Serializing a status cannot fail.
-            let line = serde_json::to_string(&StatusResponse::new(&status, ItemModes::of(config)))
-                .unwrap_or_default();
+            let line = serde_json::to_string(&StatusResponse::new(
+                &status,
+                ItemModes::of(config, self.stopping.clone()),
+            ))
+            .unwrap_or_default();
             stream::format_event(None, None, &line)
         });
         event.clone()
@@ -143,7 +165,7 @@ where
 pub async fn status(State(api): State<ApiState>, Extension(role): Extension<ClientRole>) -> ApiResult {
     let snapshot = PublishedStatus::current(&api).await?;
     json::render_blocking(move || {
-        let modes = ItemModes::of(&api.node.config());
+        let modes = ItemModes::of(&api.node.config(), snapshot.stopping.clone());
         Ok(json::response(&StatusResponse::new(&snapshot.for_role(role), modes)))
     })
     .await

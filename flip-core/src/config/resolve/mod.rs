@@ -270,7 +270,7 @@ fn resolve_system(
         config: merge_settings([&parsed.cluster.config, &system.config, &parsed.servers[me].config]),
         items,
         release,
-        hooks: hooks::for_system(system, parsed, scripts),
+        hooks: hooks::for_system(system, parsed, scripts, release),
         orphan: if has_addresses { lifetime_after_daemon_death } else { None },
         arp_witness: system.arp_witness.as_ref().map(|given| given.value),
         checks: system.checks.clone(),

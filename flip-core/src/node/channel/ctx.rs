@@ -30,6 +30,7 @@ use crate::node::channel::paths::PATH_REPORT_INTERVAL;
 use crate::node::channel::voting::ActiveVoters;
 use crate::report::counters::Counters;
 use crate::rules::lease::ItemIndex;
+use crate::rules::lease::definitions::DefinitionHistory;
 use crate::rules::timer::Timers;
 use crate::wire::message::MemberId;
 use crate::wire::seal::PacketSealer;
@@ -56,6 +57,8 @@ pub(crate) struct Ctx {
     pub(crate) released_config: OnceLock<Config>,
     /// The slot of each item of the config, so that tables about them are vectors.
     pub(crate) item_index: ItemIndex,
+    /// The definitions of the items of scripts, in this config and in earlier ones.
+    pub(crate) definitions: DefinitionHistory,
     pub(crate) scale: Scale,
     /// True if any item has a health check.
     pub(crate) has_health_checks: bool,
@@ -129,6 +132,7 @@ impl Ctx {
             counters: Counters::default(),
             changes: PendingChanges::default(),
             item_index: ItemIndex::of_model(&config),
+            definitions: DefinitionHistory::default(),
             scale,
             // The setup of the node fills in these flags afterwards.
             has_health_checks: false,

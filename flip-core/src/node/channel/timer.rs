@@ -92,6 +92,8 @@ pub(crate) enum NodeTimer {
     DropLeftovers,
     /// Check whether removed and redefined items have stopped.
     FormerDefinitions,
+    /// Ask the voters whether the stopped items still have a holder.
+    StopChecks,
     /// Repeat entries of the catalog, and answer commands whose entries were not confirmed in time.
     Catalog,
     /// Repeat a question about a change of the config, or stop waiting for its answers.
@@ -154,6 +156,7 @@ impl NodeTimer {
             | Self::FirstHome
             | Self::DropLeftovers
             | Self::FormerDefinitions
+            | Self::StopChecks
             | Self::Catalog
             | Self::Inquiry
             | Self::Stay

@@ -22,7 +22,7 @@ use crate::base::voter_set::{DiskId, SetId, Voter, VoterSet, names};
 use crate::catalog::FEATURE_VERSION;
 use crate::config::{Model, Server};
 use crate::node::channel::ctx::Ctx;
-use crate::wire::items::ITEM_MODE_VERSION;
+use crate::wire::definitions::DEFINITION_VERSION;
 use crate::wire::voters::{VoterMessage, VoterSource};
 
 /// The voters that a node counts.
@@ -92,7 +92,7 @@ impl ActiveVoters {
     /// messages it reads. A node that takes no part in the agreement announces the last version
     /// before the agreement was added.
     pub(crate) const fn feature_version(&self) -> u16 {
-        if self.disk.is_some() { ITEM_MODE_VERSION } else { FEATURE_VERSION }
+        if self.disk.is_some() { DEFINITION_VERSION } else { FEATURE_VERSION }
     }
 
     /// Returns the set and the disk that a claim to a server has to name.

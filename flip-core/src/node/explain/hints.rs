@@ -38,7 +38,7 @@ impl Observer<'_> {
         hints.extend(self.cluster.catalog_hints(self.base));
         hints.extend(self.unheld_hints());
         hints.extend(self.reset_hint());
-        hints.extend(self.former_definition_hint());
+        hints.extend(self.former_definition_hint(now));
         hints.extend(self.ban_hints());
         hints.extend(self.stopped_items_hint());
         hints.extend(self.missing_servers_hint(now));

@@ -16,6 +16,7 @@ pub(crate) mod snapshot;
 pub(crate) mod spare_faults;
 mod standby;
 pub(crate) mod status;
+mod stops;
 mod waits;
 pub(crate) mod why;
 

@@ -20,6 +20,8 @@ pub struct StatusSnapshot {
     config: Arc<Model>,
     /// For each regular item, in listed order, what this node knows of it alone.
     details: Vec<LocalDetails>,
+    /// The stopped items that a server may still run, each as `system/item`.
+    pub stopping: Vec<String>,
     now: Time,
 }
 
@@ -37,7 +39,18 @@ impl Observer<'_> {
         let regular = cx.item_refs().filter(|at| census.class_of(*at).is_some());
         let details =
             regular.map(|at| LocalDetails { lease_ms: self.lease_ms(at, now), link: self.link_status(at) });
-        StatusSnapshot { details: details.collect(), abridged, census, config: Arc::clone(&cx.config), now }
+        let stopping =
+            cx.config.item_modes().filter(|(at, _)| self.base.leases.is_stop_unconfirmed(cx.item_id(*at)));
+        let stopping = stopping
+            .map(|(at, _)| format!("{}/{}", cx.config.systems[at.system].name, cx.config.item_at(at).name));
+        StatusSnapshot {
+            details: details.collect(),
+            stopping: stopping.collect(),
+            abridged,
+            census,
+            config: Arc::clone(&cx.config),
+            now,
+        }
     }
 
     /// Returns what [`StatusSnapshot::abridged`] would.
@@ -78,7 +91,7 @@ impl StatusSnapshot {
     /// Returns the whole status.
     #[must_use]
     pub fn into_status(self) -> Status {
-        let Self { abridged: mut status, census, config, details, now } = self;
+        let Self { abridged: mut status, census, config, details, stopping: _, now } = self;
         let examined = std::mem::take(&mut status.items);
         let entry_of = |at: ItemRef| {
             let position = census.examined().binary_search(&census.representative(at));

@@ -8,7 +8,7 @@ use crate::base::event::ItemState;
 use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::{ItemId, ItemRef, ServerHash, ShortId};
 use crate::base::time::{Time, millis};
-use crate::config::{IsolationPolicy, ModelSystem};
+use crate::config::{IsolationPolicy, ItemProperty};
 use crate::node::explain::Observer;
 use crate::node::explain::census::Census;
 use crate::node::items::base::LowerLayers;
@@ -58,14 +58,24 @@ impl Observer<'_> {
         }
     }
 
-    /// Returns the time until this voter grants leases, which it does not do for a while after its
-    /// start. Returns none if that wait is over, or if no other server needs its grants.
+    /// Returns the time until this voter grants each item to a new holder, which it does not do for
+    /// a while after its start. Returns none if that wait is over, or if no other server needs its grants.
     fn time_until_grants_ms(&self, now: Time) -> Option<u64> {
         let LowerLayers { cx, leases, .. } = self.base;
         let has_claimants = cx.is_voter() && cx.config.voters.len() > 1;
-        let needed = has_claimants && cx.config.systems.iter().any(ModelSystem::has_leases);
-        let left = millis(leases.quarantine_remaining(now));
-        (needed && left > 0).then_some(left)
+        if !has_claimants || !leases.may_have_forgotten_promises(now) {
+            return None;
+        }
+
+        let needed = cx.config.items_with(ItemProperty::Leased).filter(|at| self.should_have_holder(*at));
+        let left = millis(needed.map(|at| leases.wait_for_new_holder(cx, at, now)).max()?);
+        (left > 0).then_some(left)
+    }
+
+    fn should_have_holder(&self, at: ItemRef) -> bool {
+        let config = &self.base.cx.config;
+        let is_exempt = config.item_at(at).retired || config.systems[at.system].trial;
+        !is_exempt && config.allowed_servers(at).next().is_some()
     }
 
     /// Returns the ids of the voters whose ballots to declare a server down count now.

@@ -13,6 +13,7 @@ use crate::base::id::ItemRef;
 use crate::base::time::{Time, millis};
 use crate::config::format_mac;
 use crate::node::explain::Observer;
+use crate::node::explain::stops::AwaitedStop;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::demand::ItemDemand;
 use crate::node::items::moves::acquisition::AcquireBlocker;
@@ -32,6 +33,10 @@ impl Observer<'_> {
 
         let is_misplaced = !not_yet_holding.is_empty() || !still_holding.is_empty();
         let mut waits = self.cluster_wait_reasons(at, assigned, is_misplaced);
+        waits.extend(self.stop_wait_reason(at, now));
+        waits.extend(self.awaited_stop(at, now).map(|AwaitedStop { name, server, .. }| {
+            WaitReason::FormerDefinition { item: name, on: cx.server_name(server) }
+        }));
 
         // The present holder may be the server that does not answer.
         for server in assigned.iter().chain(&still_holding).copied().collect::<BTreeSet<_>>() {
@@ -200,12 +205,13 @@ impl Observer<'_> {
             AcquireBlocker::Probe(_) => self.probe_wait_reason(at, now)?,
             AcquireBlocker::FirstHome { .. } => WaitReason::Settling,
             AcquireBlocker::Notify => WaitReason::Notify { server: cx.server_name(cx.config.me) },
-            AcquireBlocker::FormerDefinition => {
-                match self.items.former.awaited_by(cx.item_id(at))?.1.server {
-                    Some(server) => WaitReason::OtherConfig { holder: cx.server_name(server) },
-                    None => WaitReason::Settling,
-                }
+            // `wait_reasons` has named the other item.
+            AcquireBlocker::FormerDefinition | AcquireBlocker::Lease
+                if self.awaited_stop(at, now).is_some() =>
+            {
+                return None;
             }
+            AcquireBlocker::FormerDefinition => WaitReason::Clearance,
             AcquireBlocker::OtherVersion => WaitReason::ReplacedSystem,
             AcquireBlocker::Lease => {
                 let lease = self.base.leases.explain(cx, at, now);

@@ -95,7 +95,7 @@ impl Gossip {
             facts: self.facts.digest(),
             electorate: cx.voters_hash,
             content: members.content_hash_for(cx, to),
-            marks: self.flags.digest(),
+            marks: self.flags.digest(cx),
         }
     }
 

@@ -13,6 +13,9 @@
 //! servers that have not heard of each other's, the later one wins. An unclean flag only counts its
 //! changes, because a confirmation must not clear a failure that the operator has not seen.
 //!
+//! An unclean flag of a script's item outlives the item's removal, because another item may have got
+//! its resources. It is kept for as long as the server remembers the item's definition.
+//!
 //! A flag names its server by its short id, which may change with the config.
 
 use std::collections::BTreeSet;
@@ -106,18 +109,14 @@ impl Gossip {
         self.merge_flags(cx, &flags);
     }
 
-    /// Merges flags, and reports those that change. Ignores servers and items that are not in the
-    /// config.
+    /// Merges flags, and reports those that change. Ignores servers and items that this node does
+    /// not know.
     fn merge_flags(&mut self, cx: &mut Ctx, flags: &[Flag]) {
         for flag in flags {
             let Some(server) = cx.config.server_index(ShortId(flag.server)) else { continue };
-            let item = match flag.item {
-                Some(id) => {
-                    let Some(at) = cx.find_item(ItemId(id)) else { continue };
-                    Some(at)
-                }
-                None => None,
-            };
+            if flag.item.is_some_and(|id| !keeps_flags_of(cx, ItemId(id))) {
+                continue;
+            }
 
             // A new version is stored even if the value stays. Otherwise this server would come
             // back from a restart with a version that an older change can beat.
@@ -128,9 +127,11 @@ impl Gossip {
             }
             cx.changes.needs_placement = true;
 
-            match item {
+            match flag.item.map(|id| cx.find_item(ItemId(id))) {
                 None => cx.event(Event::Drained { server, drained: flag.set }),
-                Some(at) => {
+                // An event can only name an item of the config.
+                Some(None) => {}
+                Some(Some(at)) => {
                     cx.event(Event::Unclean { server, item: at, unclean: flag.set });
                     if server == cx.config.me && !flag.set {
                         // The item layer has to learn that the item counts as released here.
@@ -185,11 +186,11 @@ impl Gossip {
     }
 
     /// Restores the last content of `StateWrite::Flags` from an earlier generation, except for
-    /// flags of servers and items that the config does not name.
+    /// flags of servers and items that this node does not know.
     pub(crate) fn load_flags(&mut self, cx: &Ctx, stored: &StoredFlags) {
         for flag in &stored.0 {
             let is_known = cx.config.server_index(ShortId(flag.server)).is_some()
-                && flag.item.is_none_or(|item| cx.item_index.find(ItemId(item)).is_some());
+                && flag.item.is_none_or(|item| keeps_flags_of(cx, ItemId(item)));
             if is_known {
                 self.flags.merge(flag);
             }
@@ -248,7 +249,12 @@ impl Gossip {
         members: &Membership,
         name: &str,
     ) -> Result<String, String> {
-        let found: Vec<_> = cx.items_called(name)?.into_iter().map(|at| cx.item_id(at)).collect();
+        let mut found: Vec<_> = cx.definitions.formerly_called(name).collect();
+        match cx.items_called(name) {
+            Ok(items) => found.extend(items.into_iter().map(|at| cx.item_id(at))),
+            Err(why) if found.is_empty() => return Err(why),
+            Err(_) => {}
+        }
         if found.iter().all(|id| self.failed_stop_on(cx, members, *id).is_none()) {
             return Err(format!("{name} is not marked unclean; nothing to confirm"));
         }
@@ -351,9 +357,13 @@ impl FlagStore {
     }
 
     /// Returns a hash of all flags, to compare them with those of other servers.
-    pub(crate) fn digest(&self) -> u64 {
+    pub(crate) fn digest(&self, cx: &Ctx) -> u64 {
         let mut hasher = blake3::Hasher::new_derive_key("flip marks v1");
         for (FlagSubject { server, item }, FlagValue { version, set }) in &self.by_subject {
+            // Servers forget a removed item at different times, and older releases at once.
+            if !set && item.is_some_and(|item| cx.find_item(ItemId(item)).is_none()) {
+                continue;
+            }
             hasher.update(&server.to_be_bytes());
             hasher.update(&item.unwrap_or_default().to_be_bytes());
             hasher.update(&[u8::from(item.is_some()), u8::from(*set)]);
@@ -361,6 +371,11 @@ impl FlagStore {
         }
         finalize_u64(&hasher)
     }
+}
+
+/// Returns whether this node keeps the unclean flags of an item.
+pub(super) fn keeps_flags_of(cx: &Ctx, item: ItemId) -> bool {
+    cx.item_index.find(item).is_some() || cx.definitions.has_ended_definition(item)
 }
 
 /// Returns whether the unclean flag of an item is set for any server.

@@ -21,7 +21,6 @@ pub(crate) mod script_facts;
 use crate::base::id::{ItemId, ServerHash};
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::config::Model;
 use crate::config::index_map::IndexMap;
 use crate::io::DrainingConnections;
 use crate::node::channel::ctx::Ctx;
@@ -31,7 +30,6 @@ use crate::node::gossip::missing::MissingFacts;
 use crate::node::gossip::script_facts::ScriptFactStore;
 use crate::placement::fitness_report::FitnessReport;
 use crate::rules::facts::FactStore;
-use crate::rules::lease::ItemIndex;
 
 /// The facts and flags of all servers, and the state of their exchange.
 pub(crate) struct Gossip {
@@ -68,8 +66,9 @@ impl Gossip {
         }
     }
 
-    /// Remaps positions to another config, whose items are in `index`.
-    pub(crate) fn reindex(&mut self, to: &IndexMap, config: &Model, index: &ItemIndex) {
+    /// Remaps positions to the config in `cx`.
+    pub(crate) fn reindex(&mut self, cx: &Ctx, to: &IndexMap) {
+        let (config, index) = (&*cx.config, &cx.item_index);
         let Self {
             facts,
             fitness_reports,
@@ -85,7 +84,7 @@ impl Gossip {
         facts.reindex(to);
         flags.renumber(to);
         flags.retain(|server, item| {
-            config.server_index(server).is_some() && item.is_none_or(|item| index.find(item).is_some())
+            config.server_index(server).is_some() && item.is_none_or(|item| flags::keeps_flags_of(cx, item))
         });
 
         scripts.reindex(to);

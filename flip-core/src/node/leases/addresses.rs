@@ -32,10 +32,12 @@ use crate::base::time::Time;
 use crate::config::ItemProperty;
 use crate::config::{Model, ModelItem};
 use crate::node::channel::ctx::Ctx;
-use crate::node::leases::NodeLeases;
+use crate::node::leases::definitions::ClaimedDefinition;
 use crate::node::leases::quarantine::runs_this_config;
+use crate::node::leases::{NodeLeases, STOP_POLL_INTERVAL};
 use crate::node::membership::Membership;
 use crate::rules::lease::{ClaimDecision, ClaimEpoch};
+use crate::wire::definitions::{Clearance, DefinitionStage, DefinitionTerms};
 use crate::wire::voters::StopTerms;
 
 /// The counter that marks an entry of a claim as an address of the item before it.
@@ -47,6 +49,14 @@ pub(super) struct ClaimDatagram {
     pub(super) stop: Option<StopTerms>,
     /// The items, each followed by its addresses, as in the module's documentation.
     pub(super) entries: Vec<(u64, u32)>,
+    pub(super) definitions: Vec<(u64, DefinitionTerms)>,
+}
+
+impl ClaimDatagram {
+    /// Returns its size in entries. A definition is as long as two.
+    fn len(&self) -> usize {
+        self.entries.len() + 2 * self.definitions.len()
+    }
 }
 
 /// The addresses that leases cover.
@@ -82,11 +92,25 @@ pub(super) struct ItemClaim {
     pub(super) sent: Time,
     /// The addresses that it names.
     pub(super) addresses: Vec<u64>,
+    pub(super) definition: Option<ClaimedDefinition>,
+}
+
+impl ItemClaim {
+    /// Returns whether the claimant says that it has the lease already.
+    pub(super) fn is_held(&self) -> bool {
+        self.stop.is_some_and(|terms| terms.is_held)
+            || self.definition.is_some_and(|it| it.terms.stage != DefinitionStage::Wanted)
+    }
 }
 
 impl NodeLeases {
     /// Returns the claims on the items at these positions in the `ItemIndex`, split into datagrams.
-    pub(super) fn claim_datagrams(&self, cx: &Ctx, items: &[usize]) -> Vec<ClaimDatagram> {
+    pub(super) fn claim_datagrams(
+        &self,
+        cx: &Ctx,
+        items: &[usize],
+        has_definitions: bool,
+    ) -> Vec<ClaimDatagram> {
         let mut datagrams: Vec<ClaimDatagram> = Vec::new();
         for position in items {
             let Some(epoch) = self.holder.epoch(*position) else { continue };
@@ -99,14 +123,18 @@ impl NodeLeases {
             }
 
             let (token, stop) = (self.tokens[*position].proposed, self.stop_terms(cx, *position));
+            let terms = if has_definitions { self.definition_terms(cx, *position) } else { None };
+            let definitions = Vec::from_iter(terms.map(|terms| (cx.item_index.id(*position).0, terms)));
+            let next = ClaimDatagram { token, stop, entries, definitions };
             match datagrams.last_mut() {
                 Some(last)
                     if (last.token, last.stop) == (token, stop)
-                        && last.entries.len() + entries.len() <= limits::CLAIMS_PER_DATAGRAM =>
+                        && last.len() + next.len() <= limits::CLAIMS_PER_DATAGRAM =>
                 {
-                    last.entries.extend(entries);
+                    last.entries.extend(next.entries);
+                    last.definitions.extend(next.definitions);
                 }
-                _ => datagrams.push(ClaimDatagram { token, stop, entries }),
+                _ => datagrams.push(next),
             }
         }
         datagrams
@@ -115,18 +143,30 @@ impl NodeLeases {
     /// Decides a claim as a voter. It is refused while one of its addresses is promised under
     /// another item. It is also refused while there are promises for another version of its system,
     /// that is, for a system which replaces it or which it replaces (see `versions`).
+    ///
+    /// Adds the answer about its definition to `clearances`, if it needs one.
     pub(super) fn decide_claim(
         &mut self,
         cx: &mut Ctx,
         members: &Membership,
         claim: ItemClaim,
+        clearances: &mut Vec<Clearance>,
     ) -> ClaimDecision {
+        if self.is_refused_for_stop(cx, &claim) {
+            return ClaimDecision::Refused(STOP_POLL_INTERVAL);
+        }
         let wait = self.wait_for_stops(cx, &claim);
         if !wait.is_zero() {
             return ClaimDecision::Refused(wait);
         }
 
-        let ItemClaim { position, claimant, epoch, lease, stop, sent, addresses } = claim;
+        let admission = match claim.definition.map(|it| self.admit_definition(cx, &claim, it)).transpose() {
+            Ok(admission) => admission,
+            Err(refusal) => return refusal,
+        };
+
+        let is_by_present_holder = Self::is_by_present_holder(cx, &claim);
+        let ItemClaim { position, claimant, epoch, lease, stop, sent, addresses, .. } = claim;
         if let Err(wait) = self.try_switch_version(cx, cx.item_index.item(position).system) {
             return ClaimDecision::Refused(wait);
         }
@@ -151,6 +191,10 @@ impl NodeLeases {
             );
             self.persist_longest_stop(cx, lease);
             self.record_addresses(cx, id, PromisedAddresses { ids, is_from_own_config });
+            clearances.extend(admission.and_then(|admission| self.promise_definition(cx, id, admission)));
+            if is_by_present_holder {
+                self.stops.on_granted_to_holder(cx, id);
+            }
         }
         decision
     }

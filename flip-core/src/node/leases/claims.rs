@@ -22,13 +22,15 @@ use crate::base::quorum::majority;
 use crate::base::time::Time;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::addresses::{ClaimDatagram, ItemClaim};
+use crate::node::leases::definitions::{ClaimedDefinition, reads_definitions};
 use crate::node::leases::{FAST_RETRY_INTERVAL, NodeLeases, PendingClaim};
 use crate::node::membership::Membership;
 use crate::rules::lease::{ClaimDecision, ClaimResponse};
+use crate::wire::definitions::DefinitionVote;
 use crate::wire::message::{Claim, Message};
 use crate::wire::voters::VoterMessage;
 
-pub(crate) use crate::node::leases::grants::Succession;
+pub(crate) use crate::node::leases::grants::{ClaimTerms, Succession};
 
 /// The pause between two attempts of a claim doubles after this many attempts. It grows from a tick
 /// to a quarter of a lease.
@@ -42,6 +44,7 @@ impl NodeLeases {
     /// Sends the claims that are due to the voters that have not granted them, and all claims to
     /// voters that disagreed with a renewal.
     pub(crate) fn send_claims(&mut self, cx: &mut Ctx, members: &Membership) {
+        self.count_clearances(cx, members);
         let due = self.take_due_claims(cx);
         self.propose_token(cx, &due);
 
@@ -60,7 +63,9 @@ impl NodeLeases {
                 .iter()
                 .copied()
                 .filter(|position| {
-                    !self.holder.has(voter, *position) || self.tokens[*position].lacks_vote_of(voter, cx.now)
+                    !self.holder.has(voter, *position)
+                        || self.tokens[*position].lacks_vote_of(voter, cx.now)
+                        || self.lacks_definition_vote(cx, members, (voter, *position))
                 })
                 .collect();
             self.claim_from(cx, members, voter, &not_granted);
@@ -69,7 +74,7 @@ impl NodeLeases {
         let mut up_voters = cx.voter_rule().counted_granters(&cx.config);
         up_voters.retain(|voter| *voter == cx.config.me || members.view.is_up(*voter));
         for position in &due {
-            self.complete_or_slow_down(cx, &up_voters, *position);
+            self.complete_or_slow_down(cx, members, &up_voters, *position);
         }
 
         // A batch that only a minority has got waits for no answer.
@@ -197,7 +202,7 @@ impl NodeLeases {
             items.retain(|position| self.tokens[*position].proposed.is_some());
         }
 
-        let datagrams = self.claim_datagrams(cx, &items);
+        let datagrams = self.claim_datagrams(cx, &items, reads_definitions(cx, members, voter));
         if datagrams.is_empty() {
             return;
         }
@@ -205,12 +210,15 @@ impl NodeLeases {
         let session = self.holder.session();
         let sent = cx.now.as_nanos();
         let lease_ms = self.lease_ms();
-        for ClaimDatagram { token, stop, entries } in datagrams {
+        for ClaimDatagram { token, stop, entries, definitions } in datagrams {
             let claim = Claim { electorate: cx.voters_hash, session, sent, lease_ms, items: entries };
             if voter == cx.config.me {
                 self.vote_on_token(cx, voter, &claim, token);
             } else if let Some((set, disk)) = cx.voting.claim_target(voter) {
                 let message = match stop {
+                    _ if !definitions.is_empty() => {
+                        VoterMessage::ClaimWithDefinitions(set, disk, token, claim, stop, definitions)
+                    }
                     Some(stop) => VoterMessage::ClaimWithStop(set, disk, token, claim, stop),
                     None => VoterMessage::Claim(set, disk, token, claim),
                 };
@@ -232,11 +240,13 @@ impl NodeLeases {
             self.persist_promise_length(cx, self.lease);
         }
 
+        let mut clearances = Vec::new();
         for position in items {
             let Some(epoch) = self.holder.epoch(*position) else { continue };
             let id = cx.item_index.id(*position);
             let addresses = self.addresses.ids(cx, *position);
             let (stop, sent) = (self.stop_terms(cx, *position), cx.now);
+            let terms = self.definition_terms(cx, *position);
             let claim = ItemClaim {
                 position: *position,
                 claimant: me,
@@ -245,8 +255,9 @@ impl NodeLeases {
                 stop,
                 sent,
                 addresses,
+                definition: terms.map(|terms| ClaimedDefinition { terms, is_of_other_file: false }),
             };
-            let decision = self.decide_claim(cx, members, claim);
+            let decision = self.decide_claim(cx, members, claim, &mut clearances);
             let (answer, retry_after) = match decision {
                 ClaimDecision::Granted => (ClaimResponse::Granted, None),
                 ClaimDecision::Refused(wait) => (ClaimResponse::Refused, Some(wait)),
@@ -267,6 +278,10 @@ impl NodeLeases {
                 cx.timers.set_earlier(NodeTimer::Lease, pending.retry_at);
             }
         }
+
+        let vote =
+            DefinitionVote { session: self.holder.session(), sent: cx.now.as_nanos(), items: clearances };
+        self.on_definition_vote(cx, me, &vote);
     }
 
     /// Stops sending a lease's claim if all of `voters` have granted it. Otherwise it is
@@ -276,13 +291,18 @@ impl NodeLeases {
     ///
     /// Fast retries keep their pace. The quorum may include the former holder, which is about to
     /// stop, while another voter has got the claim before that server's release.
-    fn complete_or_slow_down(&mut self, cx: &Ctx, voters: &[usize], position: usize) {
+    fn complete_or_slow_down(&mut self, cx: &Ctx, members: &Membership, voters: &[usize], position: usize) {
         let is_leased = self.has_token(cx, position) && self.holder.deadline(position) > Some(cx.now);
         if !is_leased {
             return;
         }
 
-        if voters.iter().all(|voter| self.holder.has(*voter, position)) {
+        let has_answered = |voter| {
+            self.holder.has(voter, position) && !self.lacks_definition_vote(cx, members, (voter, position))
+        };
+        if voters.iter().copied().all(has_answered)
+            && !self.awaits_clearance(cx, cx.item_index.item(position))
+        {
             self.pending_claims.remove(&position);
         } else if let Some(pending) = self.pending_claims.get_mut(&position)
             && pending.fast_retries == 0

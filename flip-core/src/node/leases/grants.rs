@@ -13,10 +13,12 @@ use crate::base::time::Time;
 use crate::node::channel::ctx::Ctx;
 use crate::node::leases::NodeLeases;
 use crate::node::leases::addresses::{ADDRESS_ENTRY, ItemClaim};
+use crate::node::leases::definitions::ClaimedDefinition;
 use crate::node::membership::Membership;
 use crate::rules::lease::{ClaimDecision, ClaimEpoch, max_requested_lease};
+use crate::wire::definitions::{DefinitionTerms, DefinitionVote};
 use crate::wire::message::{Claim, Grant, Message};
-use crate::wire::voters::StopTerms;
+use crate::wire::voters::{StopTerms, VoterMessage};
 
 /// Where a claimant runs, compared with the earlier process of its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +30,15 @@ pub(crate) enum Succession {
     OtherHost,
 }
 
+/// The parts of a claim that later releases have added.
+#[derive(Default)]
+pub(crate) struct ClaimTerms {
+    pub(crate) stop: Option<StopTerms>,
+    pub(crate) definitions: Vec<(u64, DefinitionTerms)>,
+    /// True if the claimant has another config file of the same version as this voter's.
+    pub(crate) is_of_other_file: bool,
+}
+
 impl NodeLeases {
     /// Handles a claim in the format of release 0.1.0. Such a claim counts only if its
     /// `electorate`, the hash of the claimant's list of voters, equals this node's.
@@ -37,7 +48,7 @@ impl NodeLeases {
         }
         if cx.grants_leases(cx.config.me) {
             // This format does not name the claimant's disk, so the same host is assumed.
-            self.grant(cx, members, from, (claim, None), Succession::SameHost);
+            self.grant(cx, members, from, (claim, &ClaimTerms::default()), Succession::SameHost);
         }
     }
 
@@ -47,7 +58,7 @@ impl NodeLeases {
         cx: &mut Ctx,
         members: &Membership,
         from: usize,
-        (claim, stop): (&Claim, Option<StopTerms>),
+        (claim, terms): (&Claim, &ClaimTerms),
         succession: Succession,
     ) {
         // The protocol allows no more entries in one claim, so a longer claim is malformed.
@@ -66,6 +77,8 @@ impl NodeLeases {
 
         let mut grant =
             Grant { session: claim.session, sent: claim.sent, granted: Vec::new(), refused: Vec::new() };
+        let ClaimTerms { stop, is_of_other_file, .. } = *terms;
+        let mut clearances = Vec::new();
         // Each chunk is one item, followed by its addresses (see `addresses.rs`).
         for entries in claim.items.chunk_by(|_, (_, counter)| *counter == ADDRESS_ENTRY) {
             let [(id, counter), addresses @ ..] = entries else { continue };
@@ -75,13 +88,16 @@ impl NodeLeases {
             let epoch = ClaimEpoch { session: claim.session, counter: *counter };
             let addresses = addresses.iter().map(|(address, _)| *address).collect();
             let sent = Time::from_nanos(claim.sent);
-            let item = ItemClaim { position, claimant: from, epoch, lease, stop, sent, addresses };
+            let definition = terms.definitions.iter().find(|(item, _)| item == id);
+            let definition = definition.map(|&(_, terms)| ClaimedDefinition { terms, is_of_other_file });
+            let item =
+                ItemClaim { position, claimant: from, epoch, lease, stop, sent, addresses, definition };
             let is_promised_to_earlier_host = succession == Succession::OtherHost
                 && self.voter.is_promised_to_earlier_run(position, from, claim.session, cx.now);
             let decision = if is_promised_to_earlier_host {
                 ClaimDecision::Refused(self.voter.promised_for(position, cx.now))
             } else {
-                self.decide_claim(cx, members, item)
+                self.decide_claim(cx, members, item, &mut clearances)
             };
 
             match decision {
@@ -104,5 +120,9 @@ impl NodeLeases {
             self.note_grant(cx, from, lease);
         }
         cx.send(from, &Message::Grant(grant));
+        if !clearances.is_empty() {
+            let vote = DefinitionVote { session: claim.session, sent: claim.sent, items: clearances };
+            cx.send_to_voter(from, &VoterMessage::DefinitionVote(vote));
+        }
     }
 }

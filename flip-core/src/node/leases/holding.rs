@@ -120,6 +120,9 @@ impl NodeLeases {
 
         self.holder.claim(position);
         self.stops.on_claim_begun(cx, position);
+        if let Some(hash) = cx.definitions.current_hash(cx.item_id(at)) {
+            self.definitions.named.begin(position, hash);
+        }
         // The lease timer watches a claim from when it is sent. This item is here already.
         if self.first_lease_deadlines.contains_key(&position) {
             self.shared.insert(position);
@@ -193,6 +196,7 @@ impl NodeLeases {
         self.report_lease_held(cx, position, false);
         self.tokens.0.remove(&position);
         self.stops.on_claim_ended(position);
+        self.definitions.named.end(position);
         self.shared.remove(position);
 
         let Some(epoch) = self.holder.give_up(position, id) else { return };

@@ -16,6 +16,7 @@ mod busy;
 mod claim_answers;
 pub(crate) mod claims;
 mod clocks;
+mod definitions;
 mod explain;
 mod grants;
 mod heartbeat;
@@ -27,6 +28,7 @@ mod reindex;
 pub(crate) mod releases;
 pub(crate) mod renewals;
 mod shared;
+mod stopped;
 mod stops;
 mod tokens;
 mod versions;
@@ -43,8 +45,10 @@ use crate::base::time::Time;
 use crate::config::{Model, ReleaseMechanism};
 use crate::node::leases::addresses::LeasedAddresses;
 use crate::node::leases::busy::Backlog;
+use crate::node::leases::definitions::Definitions;
 use crate::node::leases::length::LeaseConditions;
 use crate::node::leases::releases::PendingRelease;
+use crate::node::leases::stopped::StopChecks;
 use crate::node::leases::stops::StopTimes;
 use crate::node::leases::window::ClaimWindow;
 use crate::rules::lease::shared::SharedDeadline;
@@ -54,6 +58,9 @@ use crate::wire::voters::TokenVote;
 
 /// Pause between claims on an item that was just released.
 const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Pause between two questions whether an item has stopped. A voter cannot know when it will.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The leases of a node, as a holder and as a voter. Most tables are by an item's position in the
 /// `ItemIndex`.
@@ -132,6 +139,8 @@ pub(crate) struct NodeLeases {
     pub(crate) in_use: bool,
     last_membership: MembershipSummary,
     stops: StopTimes,
+    definitions: Definitions,
+    stop_checks: StopChecks,
     /// The grants of earlier claims may be from a voter's former disk, or for another
     /// `stop_timeout`.
     grants_count_from: Time,
@@ -183,6 +192,8 @@ impl NodeLeases {
             in_use: uses_leases_or_lifetimes(config),
             last_membership: MembershipSummary::default(),
             stops: StopTimes::new(config, now),
+            definitions: Definitions::default(),
+            stop_checks: StopChecks::default(),
             grants_count_from: Time::ZERO,
             tokens: ClaimTokens::default(),
             token_counter: TokenCounter::default(),

@@ -17,6 +17,8 @@ impl NodeLeases {
             self.voter.forget_item(slot, id);
             self.holder.give_up(slot, id);
             self.stops.on_claim_ended(slot);
+            self.definitions.named.end(slot);
+            self.definitions.promised.remove(id);
             self.shared.remove(slot);
             self.tokens.0.remove(&slot);
             self.pending_claims.remove(&slot);
@@ -81,6 +83,8 @@ impl NodeLeases {
             in_use,
             last_membership: _,
             stops: _,
+            definitions,
+            stop_checks: _,
             grants_count_from: _,
             tokens,
             token_counter: _,
@@ -98,6 +102,7 @@ impl NodeLeases {
             for token in tokens.0.values_mut().filter(|token| !token.votes.is_empty()) {
                 to.map_of_servers(&mut token.votes);
             }
+            definitions.named.reindex(to);
             voter.reindex_servers(to, |slot| cx.item_index.id(slot));
         }
         clock_drift.reindex(to);

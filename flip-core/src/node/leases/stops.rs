@@ -4,7 +4,8 @@
 //! release ends the promise as usual, so only the successor of a silent holder waits.
 //!
 //! - A *voter* that has forgotten such promises refuses the item for that much longer than its
-//!   quarantine, but not to a server that holds it already.
+//!   quarantine, but not to a server that holds it already. Such a holder also ends the wait: it
+//!   shows that all earlier ones have stopped.
 //! - A *holder* whose config changes the time claims the item again. It relies on a longer time
 //!   only when its lease comes from those new claims.
 
@@ -21,13 +22,13 @@ use crate::config::{ItemProperty, Model};
 use crate::interface::StateWrite;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::addresses::ItemClaim;
-use crate::node::leases::{NodeLeases, PendingClaim};
+use crate::node::leases::definitions::ClaimedDefinition;
+use crate::node::leases::{NodeLeases, PendingClaim, STOP_POLL_INTERVAL};
 use crate::rules::lease::{
     LeaseTerm, LongestPromise, MAX_STOP_PERIOD, promise_duration, quarantine_duration, stop_period,
 };
+use crate::wire::definitions::DefinitionStage;
 use crate::wire::voters::StopTerms;
-
-const WITHHELD_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 pub(super) struct StopTimes {
     /// By position, the times of this node's claims. A claim that has never had one has no entry.
@@ -36,6 +37,9 @@ pub(super) struct StopTimes {
     longest_promise: LongestPromise,
     /// When the promises with such a time end that this voter has forgotten.
     forgotten_until: Time,
+    /// The items of which no forgotten holder can be left: this voter has since granted them to their
+    /// present holders, or they are new. The hash is that of the definition that it has granted.
+    met_holders: SortedMap<ItemId, Option<u64>>,
     longest_in_config: Duration,
     /// The items that this voter grants to no new holder, because another item has to stop first.
     withheld: BTreeSet<ItemId>,
@@ -58,6 +62,7 @@ impl StopTimes {
             claimed: SortedMap::new(),
             longest_promise: LongestPromise::new(Duration::ZERO, now),
             forgotten_until: Time::ZERO,
+            met_holders: SortedMap::new(),
             longest_in_config: config.longest_stop_period(),
             withheld: BTreeSet::new(),
         }
@@ -80,6 +85,14 @@ impl StopTimes {
         self.claimed.remove(&position);
     }
 
+    pub(super) fn on_granted_to_holder(&mut self, cx: &Ctx, id: ItemId) {
+        self.met_holders.insert(id, cx.definitions.current_hash(id));
+    }
+
+    fn has_met_definition(&self, cx: &Ctx, id: ItemId) -> bool {
+        self.met_holders.get(&id) == Some(&cx.definitions.current_hash(id))
+    }
+
     /// Returns the longest lease with its time to stop that this voter may have promised.
     pub(super) const fn longest_promised(&self) -> Duration {
         self.longest_promise.lease()
@@ -91,6 +104,7 @@ impl StopTimes {
 
     /// Records that the present promises bind no voter from now on.
     pub(super) fn forget_promises(&mut self, now: Time) {
+        self.met_holders.clear();
         if !self.longest_promised().is_zero() {
             self.forgotten_until =
                 self.forgotten_until.max(now + quarantine_duration(self.longest_promised()));
@@ -146,6 +160,13 @@ impl NodeLeases {
     /// Follows a change of the config or of the voters.
     pub(crate) fn update_stop_times(&mut self, cx: &mut Ctx) {
         self.stops.longest_in_config = cx.config.longest_stop_period();
+        // An item stays in the config while it is promised, except by an earlier run.
+        let StopTimes { forgotten_until, met_holders, .. } = &mut self.stops;
+        let is_gone = |id| cx.item_index.find(id).is_none();
+        let is_nothing_forgotten = cx.now >= *forgotten_until;
+        cx.definitions
+            .end_promises(|id| is_gone(id) && (is_nothing_forgotten || met_holders.contains_key(&id)));
+        met_holders.retain(|id, _| !is_gone(*id));
 
         let timed = cx.config.items_with(ItemProperty::TimedStop).map(|at| cx.item_index.at(at));
         let mut changed: Vec<_> = timed.chain(self.stops.claimed.keys().copied()).collect();
@@ -220,28 +241,93 @@ impl NodeLeases {
         by_config.max(self.stops.forgotten_until)
     }
 
-    /// Sets the items that have to wait for the stop of another one (R16).
+    /// Follows an edit that has added an item. No earlier run of this voter has promised it, unless
+    /// the voter is only catching up, as after a restore of its disk.
+    pub(super) fn on_item_added(&mut self, cx: &Ctx, id: ItemId) {
+        if self.is_config_confirmed && cx.now >= self.first_grant_at() {
+            self.stops.met_holders.insert(id, None);
+        }
+    }
+
+    /// Sets the items that have to wait for the stop of another one by its reports (R16).
     pub(crate) fn withhold(&mut self, items: BTreeSet<ItemId>) {
         self.stops.withheld = items;
     }
 
-    /// Returns for how long a new holder has to wait for a stop that no promise for its item
-    /// covers: that of another item, or that of a holder which this voter has forgotten.
+    /// Returns for how long a claimant has to wait for a stop that no promise for its item covers.
     pub(super) fn wait_for_stops(&self, cx: &Ctx, claim: &ItemClaim) -> Duration {
-        if claim.stop.is_some_and(|terms| terms.is_held)
-            || self.voter.promised_to(claim.position, cx.now) == Some(claim.claimant)
-        {
+        if claim.is_held() || self.voter.promised_to(claim.position, cx.now) == Some(claim.claimant) {
             return Duration::ZERO;
         }
         if self.stops.withheld.contains(&cx.item_index.id(claim.position)) {
-            return WITHHELD_RETRY_DELAY;
+            return STOP_POLL_INTERVAL;
         }
 
-        let Some(terms) = claim.stop.filter(|_| !self.voter.skips_quarantine()) else {
+        let at = cx.item_index.item(claim.position);
+        let stop = claim.stop.map(|terms| terms.timeout().max(cx.config.item_at(at).stop_period()));
+        self.wait_for_forgotten(cx, at, stop, cx.now)
+    }
+
+    /// Returns for how long this voter refuses an item to a new holder, because it may have
+    /// forgotten a promise. The grants and the status both ask this.
+    pub(crate) fn wait_for_new_holder(&self, cx: &Ctx, at: ItemRef, now: Time) -> Duration {
+        let item = cx.config.item_at(at);
+        let stop = item.stop_timeout.map(|_| item.stop_period());
+        self.wait_for_forgotten(cx, at, stop, now).max(self.voter.nothing_new_until().since(now))
+    }
+
+    /// Returns whether [`Self::wait_for_new_holder`] can be more than zero for any item.
+    pub(crate) fn may_have_forgotten_promises(&self, now: Time) -> bool {
+        let by_config = self.first_grant_at() + promise_duration(self.stops.longest_in_config);
+        now < by_config.max(self.stops.forgotten_until)
+    }
+
+    /// Returns for how long a holder that this voter has forgotten may still be stopping an item, or
+    /// an ended definition that is in its way. `stop` is the item's time for that.
+    fn wait_for_forgotten(&self, cx: &Ctx, at: ItemRef, stop: Option<Duration>, now: Time) -> Duration {
+        // The quarantine counts alone at first, because the item may have a holder by its end.
+        let quarantine = self.quarantine_remaining(now);
+        if !quarantine.is_zero() {
+            return quarantine;
+        }
+
+        let id = cx.item_id(at);
+        let for_others = self.wait_for_forgotten_definitions(cx, id, now);
+        if self.voter.skips_quarantine() || self.stops.met_holders.contains_key(&id) {
+            return for_others;
+        }
+
+        // The disk may be lost, or older than the config.
+        let own =
+            stop.map(|stop| (self.first_grant_at() + promise_duration(stop)).max(self.stops.forgotten_until));
+        own.unwrap_or_default().since(now).max(for_others)
+    }
+
+    /// Returns for how long an ended definition that is in the way of an item may still be stopping,
+    /// under a promise that this voter has forgotten.
+    pub(super) fn wait_for_forgotten_definitions(&self, cx: &Ctx, id: ItemId, now: Time) -> Duration {
+        let wait = self.stops.forgotten_until.since(now);
+        if wait.is_zero() || self.voter.skips_quarantine() || self.stops.has_met_definition(cx, id) {
             return Duration::ZERO;
+        }
+
+        let is_in_the_way = |other| {
+            !self.stops.met_holders.contains_key(&other) && cx.definitions.has_ended_before(other, id)
         };
-        let own = cx.config.item_at(cx.item_index.item(claim.position)).stop_period();
-        let by_config = self.first_grant_at() + promise_duration(terms.timeout().max(own));
-        by_config.max(self.stops.forgotten_until).since(cx.now)
+        if cx.definitions.possibly_promised().any(is_in_the_way) { wait } else { Duration::ZERO }
+    }
+
+    /// Returns whether a claim shows that all earlier holders of its item's current definition have
+    /// stopped.
+    pub(super) fn is_by_present_holder(cx: &Ctx, claim: &ItemClaim) -> bool {
+        let id = cx.item_index.id(claim.position);
+        match claim.definition {
+            Some(ClaimedDefinition { terms, is_of_other_file }) => {
+                let is_current = is_of_other_file || cx.definitions.current_hash(id) == Some(terms.hash);
+                terms.stage == DefinitionStage::Held && is_current
+            }
+            // The holder runs an older release, which does not say what it runs.
+            None => claim.is_held() && !cx.definitions.has_ended_definition(id),
+        }
     }
 }

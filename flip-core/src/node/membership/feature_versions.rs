@@ -108,6 +108,11 @@ impl Membership {
         self.records.get(server).feature_version >= Some(version)
     }
 
+    /// Returns whether a server has stated a feature version below this one.
+    pub(crate) fn has_stated_version_below(&self, server: usize, version: u16) -> bool {
+        self.records.get(server).feature_version.is_some_and(|level| level < version)
+    }
+
     /// Returns whether a server answers, and runs an older release than this node.
     pub(crate) fn runs_older_release(&self, cx: &Ctx, server: usize) -> bool {
         server != cx.config.me && self.answers_below_version(server, cx.voting.feature_version())

@@ -86,6 +86,7 @@ impl NodeParts {
         let Self { base, items, replica, .. } = self;
         let result = match action {
             ItemAction::Stop | ItemAction::Start | ItemAction::Pause | ItemAction::Resume => {
+                base.leases.repeat_stop_check(&mut base.cx, at);
                 return replica.set_item_mode(base, request, at, action);
             }
             ItemAction::Restart => items.request_restart(base, at, Restart::Whole),

@@ -47,6 +47,8 @@ pub(crate) struct ConfigAdoption {
     retired: SortedMap<ServerHash, Time>,
     /// Earliest time for the next search for leftovers.
     next_cleanup: Time,
+    /// The version and the hash of the config file from which `wanted` comes.
+    file: Option<(u64, u64)>,
     pub(super) redefinitions: redefinitions::Redefinitions,
 }
 
@@ -56,6 +58,7 @@ impl ConfigAdoption {
             wanted: config,
             retired: SortedMap::new(),
             next_cleanup: Time::ZERO,
+            file: None,
             redefinitions: redefinitions::Redefinitions::default(),
         }
     }
@@ -69,6 +72,17 @@ impl ReplicaManager {
         self.adoption.wanted = config;
         self.adoption.redefinitions.on_new_config();
         what
+    }
+
+    /// Notes the config file of the next wanted config. Returns whether other servers may have
+    /// another one of the same version, so that the voters cannot compare definitions (R16).
+    pub(crate) fn note_file(&mut self) -> bool {
+        let Some(catalog) = self.catalog() else { return true };
+        let (version, hash) = (catalog.file().version, catalog.file().hash);
+        let has_conflicts = !catalog.file_conflicts().is_empty();
+
+        let former = self.adoption.file.replace((version, hash));
+        has_conflicts || former.is_some_and(|former| former.0 == version && former.1 != hash)
     }
 
     /// Merges the wanted config with the leftovers that are still needed, and continues with the
@@ -94,6 +108,7 @@ impl ReplicaManager {
         // Items may have begun or ceased to need a lease (`"isolated": "drop"`).
         items.on_isolation_policy(base, &old, &index_map);
         base.leases.update_stop_times(&mut base.cx);
+        base.leases.update_stop_checks(&mut base.cx);
         self.start_additions(base, items, &old, &index_map, &new_checks);
 
         if is_self_removed && base.members.leaving.is_none() {

@@ -47,17 +47,18 @@ use self::storage::StateWriter;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::base::voter_set::{DiskId, SetId, VoterSet};
+use crate::catalog::Catalog;
 use crate::catalog::CatalogDigest;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::channel::voting::ActiveVoters;
 use crate::node::items::base::LowerLayers;
+use crate::node::leases::claims::ClaimTerms;
 use crate::node::replica::ReplicaManager;
 use crate::rules::voters::goal::VoterGoal;
 use crate::rules::voters::settlement::Settlement;
 use crate::wire::message::Claim;
 use crate::wire::message::EntriesAck;
 use crate::wire::stored::StoredVoterState;
-use crate::wire::voters::StopTerms;
 use crate::wire::voters::{Acceptor, VoterMessage, VoterSource, VoterState, VoterStatus};
 
 /// How often the agreement is looked at while something is under way.
@@ -274,13 +275,40 @@ impl VoterAgreement {
             // A claim asks this voter for leases, and proposes a fencing token for them.
             VoterMessage::Claim(set, disk, token, claim) => {
                 if self.may_grant(base, replica, from, set, disk) {
-                    self.on_claim(base, from, &claim, token, None);
+                    self.on_claim(base, from, &claim, token, &ClaimTerms::default());
                 }
             }
             VoterMessage::ClaimWithStop(set, disk, token, claim, stop) => {
                 if self.may_grant(base, replica, from, set, disk) {
-                    self.on_claim(base, from, &claim, token, Some(stop));
+                    let terms = ClaimTerms { stop: Some(stop), ..ClaimTerms::default() };
+                    self.on_claim(base, from, &claim, token, &terms);
                 }
+            }
+            VoterMessage::ClaimWithDefinitions(set, disk, token, claim, stop, definitions) => {
+                if self.may_grant(base, replica, from, set, disk) {
+                    let conflicts = replica.catalog().map(Catalog::file_conflicts);
+                    let is_of_other_file =
+                        conflicts.is_some_and(|it| it.contains_key(&base.cx.hash_of(from)));
+                    self.on_claim(
+                        base,
+                        from,
+                        &claim,
+                        token,
+                        &ClaimTerms { stop, definitions, is_of_other_file },
+                    );
+                }
+            }
+            VoterMessage::DefinitionVote(vote) => base.leases.on_definition_vote(&mut base.cx, from, &vote),
+            VoterMessage::StopQuestion(set, disk, question) => {
+                if self.may_grant(base, replica, from, set, disk) {
+                    let answer = base.leases.answer_stop_question(&base.cx, question);
+                    if !answer.items.is_empty() {
+                        base.cx.send_to_voter(from, &VoterMessage::StopAnswer(answer));
+                    }
+                }
+            }
+            VoterMessage::StopAnswer(answer) => {
+                base.leases.on_stop_answer(&mut base.cx, &base.members, from, &answer);
             }
             VoterMessage::TokenVote(vote) => base.leases.on_token_vote(&mut base.cx, from, &vote),
             // Another cluster has merged with this one, and may have used the tokens below this.
@@ -303,12 +331,12 @@ impl VoterAgreement {
         from: usize,
         claim: &Claim,
         token: Option<u64>,
-        stop: Option<StopTerms>,
+        terms: &ClaimTerms,
     ) {
         // If the claimant has restarted on the same host, it inherits the leases that were promised
         // to its earlier process.
         let succession = self.succession(base, from);
-        base.leases.grant(&mut base.cx, &base.members, from, (claim, stop), succession);
+        base.leases.grant(&mut base.cx, &base.members, from, (claim, terms), succession);
         base.leases.vote_on_token(&mut base.cx, from, claim, token);
     }
 

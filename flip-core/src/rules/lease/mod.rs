@@ -21,6 +21,7 @@
 
 mod by_slot;
 mod clock_drift;
+pub(crate) mod definitions;
 mod down_hook;
 mod holder;
 mod item_index;

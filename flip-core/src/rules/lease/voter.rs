@@ -406,6 +406,11 @@ impl LeaseVoter {
         (now < self.until(promised)).then_some(promised.to)
     }
 
+    /// Returns the claim of an item's last promise, which may have expired.
+    pub(crate) fn promised_epoch(&self, at: usize) -> Option<ClaimEpoch> {
+        self.promises[at].map(|promised| promised.epoch)
+    }
+
     /// Returns whether an item is promised now to another process of this node than that of
     /// `session`.
     pub(crate) fn is_promised_to_earlier_run(&self, at: usize, to: usize, session: u64, now: Time) -> bool {

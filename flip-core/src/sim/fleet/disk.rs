@@ -34,6 +34,7 @@ pub struct Disk {
     pub(crate) keys: Option<StoredKeys>,
     flags: Option<StoredFlags>,
     bans: Vec<u8>,
+    definitions: Vec<u8>,
     longest_stop: Duration,
 }
 
@@ -51,6 +52,7 @@ impl Disk {
         loaded_file: Vec::new(),
         vote: Vec::new(),
         bans: Vec::new(),
+        definitions: Vec::new(),
         longest_stop: Duration::ZERO,
         address: None,
         members: Vec::new(),
@@ -94,6 +96,7 @@ impl Disk {
             voter_state: self.voter.clone(),
             has_leftover_commands: false,
             bans: self.bans.clone(),
+            definitions: self.definitions.clone(),
             longest_stop: self.longest_stop,
         }
     }
@@ -149,6 +152,7 @@ impl Fleet {
             | StateWrite::Flags(_)
             | StateWrite::LongestStop(_)
             | StateWrite::Bans(_)
+            | StateWrite::Definitions(_)
             | StateWrite::LoadedFile(_)
                 if is_full => {}
             StateWrite::LongestLease(lease) => machine.disk.lease = Some(lease),
@@ -161,6 +165,7 @@ impl Fleet {
             StateWrite::Flags(flags) => machine.disk.flags = Some(flags),
             StateWrite::LongestStop(length) => machine.disk.longest_stop = length,
             StateWrite::Bans(bans) => machine.disk.bans = bans,
+            StateWrite::Definitions(bytes) => machine.disk.definitions = bytes,
         }
     }
 

@@ -20,6 +20,7 @@ mod disk;
 mod dns;
 pub(super) mod files;
 mod force;
+mod groups;
 mod handlers;
 mod machine;
 mod mode;
@@ -48,16 +49,18 @@ pub use self::network::Congestion;
 use self::network::{Connection, NetworkFaults, Packet};
 pub(super) use self::referee::Foul;
 use self::referee::Referee;
+#[cfg(any(test, feature = "sweeps"))]
+pub(crate) use self::stops::StopBehavior;
 #[cfg(feature = "sweeps")]
 pub(super) use self::{
     disk::WRITE_TIME,
+    groups::{resources_of, unit_of},
     handlers::HandlerBehavior,
     node::describe,
     program::{Program, Role},
     referee::FoulKind,
     services::CheckFailure,
     startup::read_file,
-    stops::StopBehavior,
 };
 use super::Violation;
 use super::clock::SimClock;
@@ -118,6 +121,8 @@ pub(super) enum Observation {
     /// It has sent a packet into the tap.
     #[cfg_attr(not(test), expect(dead_code, reason = "only unit tests have a tap"))]
     Sent(Packet),
+    /// It has begun to start resources of this item.
+    GroupStarted(String),
     /// It no longer holds this item.
     Released(String),
     Response {
@@ -219,6 +224,10 @@ enum RunEvent {
         is_cancelled: bool,
     },
     HandlerFailed(ItemId),
+    GroupStep {
+        hook: u64,
+        is_cancelled: bool,
+    },
     StopEnd {
         hook: u64,
         works: bool,
@@ -281,23 +290,6 @@ impl Fleet {
         (0..self.machines.len()).filter(|at| self.machines[*at].held.contains(item)).collect()
     }
 
-    /// Returns the other machines that hold an item of `at`, or use its disk for another item. Each
-    /// comes with that item.
-    pub(super) fn rivals(&self, at: usize, item: &str) -> Vec<(usize, &str)> {
-        let disk_of = |machine: usize, item: &str| self.machines[machine].services.disks.get(item);
-        let Some(disk) = disk_of(at, item) else {
-            let others = self.holders(item).into_iter().filter(|other| *other != at);
-            return others
-                .filter_map(|other| Some((other, self.machines[other].held.get(item)?.as_str())))
-                .collect();
-        };
-
-        let others = self.machines.iter().enumerate().filter(|(other, _)| *other != at);
-        let held =
-            others.flat_map(|(other, machine)| machine.held.iter().map(move |it| (other, it.as_str())));
-        held.filter(|(other, held)| *held == item || disk_of(*other, held) == Some(disk)).collect()
-    }
-
     /// Returns whether a machine has ever been started with an address.
     pub(super) fn has_used(&self, addr: SocketAddr) -> bool {
         self.by_addr.contains_key(&addr)
@@ -358,6 +350,7 @@ impl Fleet {
             RunEvent::ReportMissingHandlers => self.report_missing_handlers(at),
             RunEvent::WarmUpEnd { hook, is_cancelled } => self.end_warm_up(at, hook, is_cancelled),
             RunEvent::HandlerFailed(item) => self.on_handler_failed(at, item),
+            RunEvent::GroupStep { hook, is_cancelled } => self.step_group_hook(at, hook, is_cancelled),
             RunEvent::StopEnd { hook, works } => self.end_stop(at, hook, works),
             RunEvent::WatchdogDue(planned) => self.on_watchdog_due(at, planned),
             RunEvent::Reset => self.on_reset(at),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use rand::RngExt;
 
 use super::force::Force;
+use super::groups::resources_of;
 use super::network::{ConnectionPurpose, PacketKind};
 use super::program::{DECLARATION_REQUEST, WARM_UP_REQUEST};
 use super::services::CheckFailure;
@@ -97,6 +98,9 @@ impl Fleet {
             }
             Effect::Cancel { hook } if self.machines[at].stops.is_running(hook) => {
                 self.schedule_in_run(at, Duration::ZERO, RunEvent::StopEnd { hook, works: false });
+            }
+            Effect::Cancel { hook } if self.machines[at].services.groups.is_running(hook) => {
+                self.schedule_in_run(at, Duration::ZERO, RunEvent::GroupStep { hook, is_cancelled: true });
             }
             // All other hooks end within a millisecond.
             Effect::Cancel { hook }
@@ -213,12 +217,9 @@ impl Fleet {
         }
 
         let was_held = machine.held.contains(&item);
-        let disk = entry.own.as_ref().and_then(|own| own.get("disk")?.as_str()).map(str::to_owned);
-        if call.action == HookAction::Alive {
-            if entry.needs_watchdog {
-                self.arm_watchdog(at, id, &item);
-            }
-            self.machines[at].services.disks.extend(disk.map(|disk| (item.clone(), disk)));
+        let group = resources_of(entry).cloned();
+        if call.action == HookAction::Alive && entry.needs_watchdog {
+            self.arm_watchdog(at, id, &item);
         }
 
         let hook = ObservedHook {
@@ -227,7 +228,7 @@ impl Fleet {
             reason: call.reason,
             token,
             was_held,
-            other_holders: self.rivals(at, &item).into_iter().map(|(other, _)| other).collect(),
+            other_holders: self.holders(&item).into_iter().filter(|other| *other != at).collect(),
         };
         self.note(Some(at), || {
             let set_and_count = token.map(|token| (token >> 30, token % (1 << 30)));
@@ -241,6 +242,9 @@ impl Fleet {
         if call.action == HookAction::Alive {
             self.machines[at].held.insert(item.clone());
             self.machines[at].services.crashed.remove(&item);
+            if let Some(group) = group {
+                return self.begin_group_hook(at, call, item, (group, was_held));
+            }
             if self.start_handler(at, call.id, id) {
                 return;
             }

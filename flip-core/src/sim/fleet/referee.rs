@@ -2,7 +2,7 @@
 //!
 //! | promise | |
 //! | --- | --- |
-//! | one holder | No two machines hold a leased item, or use its disk (P3). |
+//! | one holder | No two machines hold a leased item, or run one resource (P3). |
 //! | highest token | A holder has a higher fencing token than all before it (P14). |
 //! | agreement | Each number of a founding stands for one voter set (V2). |
 //!
@@ -19,7 +19,7 @@ use crate::sim::Violation;
 /// A broken promise that an assumption may still excuse.
 pub(crate) struct Foul {
     pub(crate) kind: FoulKind,
-    /// The item that a machine has taken; none for a voter set.
+    /// The item or the resource that a machine has taken; none for a voter set.
     pub(crate) item: Option<String>,
     pub(super) what: String,
 }
@@ -27,6 +27,8 @@ pub(crate) struct Foul {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FoulKind {
     SecondHolder,
+    /// A resource of a service runs twice, perhaps under two items.
+    SecondUser,
     LowToken,
     MissingToken,
     SecondSet,
@@ -35,7 +37,7 @@ pub(crate) enum FoulKind {
 impl FoulKind {
     pub(super) const fn promise(self) -> &'static str {
         match self {
-            Self::SecondHolder => "one holder",
+            Self::SecondHolder | Self::SecondUser => "one holder",
             Self::LowToken | Self::MissingToken => "highest token",
             Self::SecondSet => "agreement",
         }
@@ -145,7 +147,7 @@ impl Fleet {
         }
     }
 
-    fn call_foul(&mut self, at: usize, kind: FoulKind, item: Option<&str>, deed: &str) {
+    pub(super) fn call_foul(&mut self, at: usize, kind: FoulKind, item: Option<&str>, deed: &str) {
         let what = format!("{} {deed}", self.machines[at].name);
         self.observe(at, Observation::Foul(Foul { kind, item: item.map(str::to_owned), what }));
     }

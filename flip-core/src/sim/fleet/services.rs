@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use super::groups::Groups;
 use super::stops::StopBehavior;
 use crate::base::id::{CheckRef, ItemRef};
 use crate::config::{Model, ModelItem};
@@ -19,8 +20,7 @@ pub(crate) struct Services {
     pub(in crate::sim) observe_fails: bool,
     /// How an item with a `stop_timeout` stops; none if that is as fast as any other hook.
     pub(crate) stop: Option<StopBehavior>,
-    /// The shared disk that each item has mounted at its last start: its setting `disk`.
-    pub(super) disks: BTreeMap<String, String>,
+    pub(crate) groups: Groups,
     /// True if the machine is cut off from the clients' network, where its ARP probes go.
     pub(in crate::sim) is_off_lan: bool,
     pub(crate) missing_interfaces: BTreeSet<&'static str>,

@@ -32,7 +32,8 @@ pub(super) struct Startup {
 
 pub(crate) fn read_file(text: &str) -> ServerFile {
     let source = ConfigSource { file: "config", text };
-    let overrides = ConfigOverrides::default();
+    let scripts = super::groups::built_in_scripts(&source);
+    let overrides = ConfigOverrides { scripts: &scripts, ..ConfigOverrides::default() };
     let (config, entry, seeds) = if config::is_join_config(text) {
         let file = config::load_join_config_with_key(&source, &overrides, &KEY).expect("a valid file");
         (file.config, Some(file.entry), file.members)
@@ -41,7 +42,7 @@ pub(crate) fn read_file(text: &str) -> ServerFile {
         (file.config, None, file.members)
     };
 
-    let (layer, local) = catalog::open(text, &config, &[]);
+    let (layer, local) = catalog::open(text, &config, &scripts);
     ServerFile { config, layer, local, entry, seeds }
 }
 
@@ -91,7 +92,12 @@ impl Fleet {
             machine.disk.loaded_file = bytes;
         }
 
-        self.end_run(at);
+        // A service that has failed to stop runs on, and nobody starts flip there again.
+        if machine.stops.overdue.is_empty() {
+            self.end_run(at);
+        } else {
+            self.hang(at);
+        }
         self.observe(at, Observation::Exited(exit));
     }
 
@@ -105,6 +111,7 @@ impl Fleet {
         machine.wake_at = None;
         machine.last_alert = None;
         machine.stops = super::stops::Stops::default();
+        machine.services.groups.end_hooks();
         machine.is_hung = false;
         machine.catalog_write = None;
         machine.voter_state_write = None;

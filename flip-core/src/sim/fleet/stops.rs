@@ -72,6 +72,7 @@ impl Fleet {
             machine.stops.overdue.insert(item.to_owned());
         }
 
+        machine.services.groups.on_stop(item);
         machine.stops.running.insert(call.id, item.to_owned());
         self.schedule_in_run(at, time, RunEvent::StopEnd { hook: call.id, works });
         true

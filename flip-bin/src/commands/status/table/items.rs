@@ -47,7 +47,7 @@ pub fn items_table(status: &Status, details: &ItemDetails, age: Duration) -> Vec
     for item in &status.items {
         for mut row in item_rows(item, &status.node, age) {
             explain_failure(&mut row, item, status, is_healthy);
-            show_mode(&mut row, details.mode(item));
+            show_mode(&mut row, item, details);
             let resources = resource_rows(&row, item, details);
             let group = group_key(&row, item).filter(|_| resources.is_empty());
             if let Some(group) = &group {
@@ -78,11 +78,12 @@ pub fn items_table(status: &Status, details: &ItemDetails, age: Duration) -> Vec
     table
 }
 
-fn show_mode(row: &mut ItemRow, mode: ItemMode) {
+fn show_mode(row: &mut ItemRow, item: &ItemStatus, details: &ItemDetails) {
+    let mode = details.mode(item);
     match (mode, row.state.text.as_str()) {
         (ItemMode::Stopped, "nowhere") => {
             row.holder = TableCell::plain("-");
-            row.state = styled(mode.name(), YELLOW);
+            row.state = styled(details.modes.state_of_stopped(item), YELLOW);
             row.notes = TableCell::plain("");
         }
         (ItemMode::Paused, "active") => row.state = styled(mode.name(), YELLOW),

@@ -9,10 +9,12 @@ use crate::base::event::ItemState;
 use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::ItemRef;
 use crate::base::sorted_map::SortedMap;
+use crate::base::time::Time;
 use crate::catalog::{Edit, HOME};
 use crate::config::{Check, Failback, ItemMode, ItemProperty};
 use crate::io::Command;
 use crate::node::explain::Observer;
+use crate::node::explain::stops::AwaitedStop;
 use crate::node::items::base::LowerLayers;
 use crate::report::hint::{
     OperatorHint, StepPrecondition, join_first_names, join_names, pluralize, shell_operand,
@@ -54,12 +56,14 @@ impl Observer<'_> {
         hints.take(MAX_UNHELD_HINTS).collect()
     }
 
-    pub(super) fn former_definition_hint(&self) -> Option<OperatorHint> {
-        let (cx, former) = (&self.base.cx, &self.items.former);
-        let (waiting, (id, awaited)) =
-            former.waiting().find_map(|id| cx.find_item(id).zip(former.awaited_by(id)))?;
-        let (name, old, server) =
-            (&cx.config.item_at(waiting).name, &awaited.name, cx.server_name(awaited.server?));
+    pub(super) fn former_definition_hint(&self, now: Time) -> Option<OperatorHint> {
+        let cx = &self.base.cx;
+        let by_reports = self.items.former.waiting();
+        let by_promises = self.base.leases.items_that_may_wait(cx);
+        let mut items = by_reports.chain(by_promises).filter_map(|id| cx.find_item(id));
+        let (at, AwaitedStop { id, name: old, server }) =
+            items.find_map(|at| Some((at, self.awaited_stop(at, now)?)))?;
+        let (name, server) = (&cx.config.item_at(at).name, cx.server_name(server));
 
         let hint = OperatorHint::new(format!(
             "{name} waits until {old} has stopped on {server}, because the edit may have given it a part of {old}"
@@ -68,7 +72,7 @@ impl Observer<'_> {
             return Some(hint);
         }
         let is_stopped = StepPrecondition::Wish(format!("once you have stopped {old} there"));
-        Some(hint.run(is_stopped, Command::ConfirmReleased { item: old.clone() }))
+        Some(hint.run(is_stopped, Command::ConfirmReleased { item: old }))
     }
 
     pub(super) fn reset_hint(&self) -> Option<OperatorHint> {
@@ -87,6 +91,14 @@ impl Observer<'_> {
     }
 
     pub(super) fn stopped_items_hint(&self) -> Option<OperatorHint> {
+        let cx = &self.base.cx;
+        let mut stopped =
+            cx.config.item_modes().filter(|(_, mode)| *mode == ItemMode::Stopped).map(|(at, _)| at);
+        if let Some(at) = stopped.find(|at| self.base.leases.is_stop_unconfirmed(cx.item_id(*at))) {
+            let name = &cx.config.item_at(at).name;
+            return Some(OperatorHint::new(format!("{name} is being stopped, and may still run")));
+        }
+
         let names = self.items_in_mode(ItemMode::Stopped);
         let command = format!("flip item start {}", shell_operand(names.first()?));
         let verb = pluralize(names.len(), "is", "are");
@@ -118,7 +130,7 @@ impl Observer<'_> {
     }
 
     /// Returns whether a server that answers has an item.
-    fn is_active_on_reachable_server(&self, at: ItemRef) -> bool {
+    pub(crate) fn is_active_on_reachable_server(&self, at: ItemRef) -> bool {
         let LowerLayers { cx, members, .. } = self.base;
         if self.items.table.local_state(at) == ItemState::Active {
             return true;

@@ -33,7 +33,7 @@ use crate::io::{HookAction, HookCall, Lifetime};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::table::local_item::LocalItem;
+use crate::node::items::table::local_item::{LocalItem, Restart};
 use crate::node::items::table::watchdog::ItemWatchdog;
 use crate::node::leases::releases::NO_CLAIM;
 
@@ -83,6 +83,14 @@ impl Items {
 
     /// Calls a hook of an item, without a change of its state.
     pub(crate) fn call_hook(&mut self, base: &mut LowerLayers, at: ItemRef, action: HookAction, why: Reason) {
+        debug_assert!(
+            action != HookAction::Alive
+                || why == Reason::Removed
+                || !(base.leases.claims_ended_definition(&base.cx, at)
+                    || base.leases.awaits_clearance(&base.cx, at)),
+            "R16: only a definition that the voters have cleared is started"
+        );
+
         // The lifetime is the time after which the kernel removes the item's address by itself.
         let lifetime = match action {
             HookAction::Alive => base.leases.hook_lifetime(&base.cx, &base.members, at, base.cx.now),
@@ -127,6 +135,13 @@ impl Items {
         let requested_delay = hooks.requested_delay.take();
         let deferred_since = hooks.deferred_since.take();
         let finished = FinishedHook { at, action, giving_up, requested_delay };
+
+        if std::mem::take(&mut hooks.is_stopping_obsolete) {
+            if result.is_ok() {
+                return self.on_obsolete_resources_stopped(base, at);
+            }
+            self.schedule_restart(at, Restart::StopObsolete);
+        }
 
         let Err(error) = result else { return self.on_hook_succeeded(base, finished) };
         // A script that calls `flip.later` returns an error with a delay, which means "not

@@ -50,10 +50,59 @@ impl Items {
     /// Follows a change of the config, in which these items were redefined in place.
     pub(crate) fn on_redefined(&mut self, base: &mut LowerLayers, redefined: &[ItemId]) {
         for at in redefined.iter().filter_map(|id| base.cx.find_item(*id)) {
-            let has_to_wait = self.former.awaited_by(base.cx.item_id(at)).is_some();
+            let has_to_wait = base.leases.claims_ended_definition(&base.cx, at)
+                || self.former.awaited_by(base.cx.item_id(at)).is_some();
             self.schedule_restart(at, if has_to_wait { Restart::StopObsolete } else { Restart::InPlace });
         }
         self.lift_bans_of_changed_items(base);
+    }
+
+    /// Lets the claims follow a config that has changed these definitions, where that stops nothing.
+    pub(crate) fn on_definitions_changed(&mut self, base: &mut LowerLayers, changed: &[ItemId]) {
+        for id in changed {
+            let Some(at) = base.cx.find_item(*id) else { continue };
+            if !base.leases.claims_ended_definition(&base.cx, at) || self.table.outdated.contains(id) {
+                continue;
+            }
+
+            let item = self.table.item(at);
+            match item.state {
+                ItemState::Standby | ItemState::Failing => {
+                    self.cancel_acquisition(base, at);
+                    self.table.schedule(at);
+                }
+                ItemState::Acquiring | ItemState::Active if !item.hooks.has_obsolete_resources() => {
+                    base.leases.claim_current_definition(&mut base.cx, at, false);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Calls the `alive` hook that only stops the resources which an edit has taken from a group.
+    pub(crate) fn stop_obsolete_resources(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        self.table.item_mut(at).reason = Reason::Redefined;
+        self.set_state(base, at, ItemState::Acquiring, Reason::Redefined);
+        self.call_hook(base, at, HookAction::Alive, Reason::Removed);
+
+        self.table.item_mut(at).hooks.is_stopping_obsolete = true;
+        self.schedule_restart(at, Restart::InPlace);
+    }
+
+    /// Handles the success of that hook. The item stays `Acquiring` until the rest has started.
+    pub(super) fn on_obsolete_resources_stopped(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        let id = base.cx.item_id(at);
+        let hooks = &mut self.table.item_mut(at).hooks;
+        (hooks.failures, hooks.error) = (0, None);
+
+        // A further edit may have come meanwhile.
+        if !hooks.has_obsolete_resources() && !self.table.outdated.contains(&id) {
+            base.leases.claim_current_definition(&mut base.cx, at, true);
+        }
+        // Servers that go by the reports take `Acquiring` for a stop that goes on.
+        if self.former.awaited_by(id).is_some() {
+            self.set_state(base, at, ItemState::Active, Reason::HookDone);
+        }
     }
 
     pub(super) fn schedule_restart(&mut self, at: ItemRef, restart: Restart) {
@@ -73,11 +122,9 @@ impl Items {
         match restart {
             // The end of the wait schedules the next step.
             Restart::InPlace if self.former.awaited_by(base.cx.item_id(at)).is_some() => {}
+            Restart::InPlace if base.leases.awaits_clearance(&base.cx, at) => {}
             Restart::InPlace => self.start_transition(base, at, HookAction::Alive, Reason::Redefined),
-            Restart::StopObsolete => {
-                self.start_transition(base, at, HookAction::Alive, Reason::Removed);
-                self.schedule_restart(at, Restart::InPlace);
-            }
+            Restart::StopObsolete => self.stop_obsolete_resources(base, at),
             Restart::Whole => self.start_transition(base, at, HookAction::Down, Reason::Redefined),
         }
     }

@@ -53,7 +53,7 @@ pub(crate) enum AcquireBlocker {
     MissingFlags(usize),
     /// The server may still have an address of the item, under the lease of a former config.
     FormerLease(usize),
-    /// Another item may still run as it was defined before an edit (`former_definitions.rs`).
+    /// Another item may still run as it was defined before an edit (R16).
     FormerDefinition,
     /// Another host may answer ARP or NDP probes for the item.
     Probe(ProbeDecision),
@@ -81,14 +81,16 @@ impl Items {
             return Some(blocker);
         }
 
-        // An item that is `Acquiring` retries a failed hook. It has passed the other checks before,
-        // and only repeats the network probe and the check of its lease.
+        // An item that is `Acquiring` retries a failed hook. It has passed the checks that
+        // concern other holders.
         let is_retry = self.table.local_state(at) == ItemState::Acquiring;
         if !is_retry && self.assignment.waits_for_other_version(at.system) {
             return Some(AcquireBlocker::OtherVersion);
         }
 
-        if !is_retry && self.former.awaited_by(base.cx.item_id(at)).is_some() {
+        // A retry may be the first start of a new definition.
+        if self.former.awaited_by(base.cx.item_id(at)).is_some() || base.leases.awaits_clearance(&base.cx, at)
+        {
             return Some(AcquireBlocker::FormerDefinition);
         }
 
@@ -276,6 +278,8 @@ impl Items {
             AcquireBlocker::FirstHome { deadline } => {
                 base.cx.timers.set_earlier(NodeTimer::FirstHome, deadline)
             }
+            // An item that is partly up keeps its lease. The end of the wait schedules its next step.
+            AcquireBlocker::FormerDefinition if self.table.local_state(at) == ItemState::Acquiring => {}
             AcquireBlocker::OtherVersion | AcquireBlocker::FormerDefinition => {
                 self.cancel_acquisition(base, at)
             }

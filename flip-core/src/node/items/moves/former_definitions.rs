@@ -1,10 +1,12 @@
-//! Stops come before starts (rule R16). An edit can give a service to another item: by a new name,
-//! or by moving a resource. Leases go by name, and flip does not know what a script runs. So an
-//! item of a script that an edit has added or changed waits for each `drop` item that has lost its
-//! definition, until that no longer runs anywhere.
+//! Stops come before starts (rule R16), where the voters cannot see to that by the definitions of
+//! claims ([`crate::rules::lease::definitions`]). An item of a script that an edit has added or
+//! changed then waits until the servers *report* that each `drop` item with an ended definition has
+//! stopped. That concerns:
 //!
-//! Each voter also refuses the leases of the items for which it would wait itself. That stops a
-//! server which has restarted since the edit, or which was cut off when it took the edit.
+//! - items without a lease, which ask no voter
+//! - all items, while a member may run an older release or another config file of the same version
+//!
+//! Each voter also refuses the leases of the items for which it would wait itself.
 
 #[cfg(test)]
 mod tests;
@@ -22,9 +24,9 @@ use crate::config::{IsolationPolicy, Model, ModelItem, ModelSystem};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::node::items::table::local_item::Restart;
 use crate::rules::lease::{max_requested_lease, quarantine_duration};
 use crate::rules::view::Liveness;
+use crate::wire::definitions::DEFINITION_VERSION;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A holder begins to stop a redefined item when it gets the config. The news of that may arrive
@@ -52,7 +54,12 @@ pub(crate) struct FormerItem {
 
 impl FormerDefinitions {
     /// Records what an edit does to the items of scripts.
-    pub(crate) fn on_config(&mut self, base: &mut LowerLayers, old: &Model, new: &Model) {
+    pub(crate) fn on_config(
+        &mut self,
+        base: &mut LowerLayers,
+        (old, new): (&Model, &Model),
+        may_files_differ: bool,
+    ) {
         let now = base.cx.now;
         let mut record = |item: &ModelItem, is_removed| {
             let silence_timeout = quarantine_duration(max_requested_lease(old) + item.stop_period());
@@ -95,13 +102,19 @@ impl FormerDefinitions {
         changed.extend(
             script_systems(new).filter(is_new).flat_map(|system| system.items.iter().map(|item| item.id)),
         );
+        let LowerLayers { cx, members, .. } = &*base;
+        let do_voters_decide = !may_files_differ
+            && cx.voting.set().is_some()
+            && cx.others().all(|server| members.has_feature_version(server, DEFINITION_VERSION));
         for id in changed {
             // An item that comes back under its name runs again, so its mere presence means
             // nothing.
             if let Some(former) = self.stopping.get_mut(&id) {
                 former.is_removed = false;
             }
-            self.waiting.insert(id);
+            if !do_voters_decide || cx.definitions.current_hash(id).is_none() {
+                self.waiting.insert(id);
+            }
         }
         self.withhold_leases(base);
         base.cx.timers.set(NodeTimer::FormerDefinitions, now);
@@ -190,6 +203,7 @@ impl Items {
                 (Liveness::Left, _) | (_, None | Some(ItemState::Standby | ItemState::Failing)) => false,
                 _ if is_silent => cx.now < record.since + former.silence_timeout,
                 (_, Some(ItemState::Active)) => former.is_removed || !has_this_config,
+                (_, Some(ItemState::Acquiring)) => !leases.has_promised_current_definition(cx, id, *server),
                 _ => true,
             }
         })
@@ -200,10 +214,10 @@ impl Items {
             base.cx.config.item_at(at).retired || self.table.outdated.contains(&base.cx.item_id(at));
         match self.table.local_state(at) {
             ItemState::Standby | ItemState::Failing => false,
-            ItemState::Active => {
-                is_obsolete || self.table.item(at).hooks.restart == Some(Restart::StopObsolete)
+            ItemState::Active | ItemState::Acquiring => {
+                is_obsolete || self.table.item(at).hooks.has_obsolete_resources()
             }
-            ItemState::Acquiring | ItemState::Releasing | ItemState::Unclean => true,
+            ItemState::Releasing | ItemState::Unclean => true,
         }
     }
 }

@@ -64,6 +64,11 @@ impl Items {
 
     /// Brings an item here that belongs here, or waits until its preconditions are met.
     fn acquire(&mut self, base: &mut LowerLayers, at: ItemRef) {
+        let item = self.table.item(at);
+        if item.state == ItemState::Acquiring && item.hooks.has_obsolete_resources() {
+            return self.stop_obsolete_resources(base, at);
+        }
+
         if let Some(blocker) = self.acquire_blocker(base, at, base.cx.now) {
             // With these two blockers, the present holder runs another config and keeps the item,
             // perhaps for long. A stray copy on this host would be a duplicate for all that time,
@@ -93,6 +98,7 @@ impl Items {
         let reason = match item.state {
             // The `alive` hook has asked to be called again later (`flip.later`).
             ItemState::Acquiring if item.hooks.deferred_since.is_some() => item.reason,
+            ItemState::Acquiring if item.hooks.restart.is_some() => Reason::Redefined,
             // No hook runs during a step. So if the item is still `Acquiring`, its last `alive`
             // hook has failed, and this call is a retry.
             ItemState::Acquiring => Reason::HookFailed,

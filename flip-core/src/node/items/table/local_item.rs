@@ -66,8 +66,17 @@ pub(crate) struct HookRuns {
     /// `Failing` when the `down` hook has succeeded.
     pub(crate) giving_up: bool,
     pub(crate) restart: Option<Restart>,
+    /// True if the running hook is that of [`Restart::StopObsolete`].
+    pub(crate) is_stopping_obsolete: bool,
     /// True if its handler has resigned since the last `alive` hook began.
     pub(crate) has_resigned: bool,
+}
+
+impl HookRuns {
+    /// Returns whether resources may run that an edit has taken from the item's group.
+    pub(crate) fn has_obsolete_resources(&self) -> bool {
+        self.is_stopping_obsolete || self.restart >= Some(Restart::StopObsolete)
+    }
 }
 
 /// The condition on which a running `down` hook is cancelled before its timeout.

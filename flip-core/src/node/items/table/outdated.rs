@@ -44,9 +44,12 @@ impl Items {
     }
 
     /// Returns whether another server may have an item, this node has promised the item's lease to
-    /// a server, or a `post` hook still has to report the item.
+    /// a server, the item of a script is unclean, or a `post` hook still has to report the item.
     pub(crate) fn is_still_referenced(&self, base: &LowerLayers, at: ItemRef, now: Time) -> bool {
+        let id = base.cx.item_id(at);
         self.table.post_hooks.has_pending_change(at)
+            || (base.cx.definitions.has_ended_definition(id)
+                && base.gossip.unclean_on(&base.cx, id).is_some())
             || base.leases.is_promised(base.cx.item_index.at(at), now)
             || base.other_reporters(at).any(|server| {
                 let state = base.published_state(server, at);

@@ -104,6 +104,35 @@ fn the_holder_keeps_its_lease_while_the_other_voters_restart_in_turn() {
 }
 
 #[test]
+fn a_voter_that_has_met_the_holder_lets_it_hand_over_at_once() {
+    let mut cluster = started(5);
+    for at in [1, 2] {
+        restart(&mut cluster, at);
+        let began = cluster.now;
+        cluster.run_until(|cluster| cluster.is_running(at) && cluster[at].status(cluster.now).healthy());
+        assert!(cluster.now.since(began) < 7 * SECOND);
+    }
+
+    cluster.stop(0);
+    cluster.run(SECOND);
+    assert!(has_successor(&cluster));
+}
+
+#[test]
+fn the_status_of_a_restarted_voter_waits_for_a_holder_that_it_cannot_rule_out() {
+    let mut cluster = started(6);
+    cluster.power_off(0);
+    restart(&mut cluster, 1);
+    cluster.run(10 * SECOND);
+
+    let left = MS(cluster[1].status(cluster.now).grants_in_ms.expect("it refuses x"));
+    cluster.run(left - SECOND);
+    assert!(!has_successor(&cluster));
+    cluster.run(2 * SECOND);
+    assert!(has_successor(&cluster));
+}
+
+#[test]
 fn a_planned_stop_begins_anew_with_a_limit_when_the_renewals_fail() {
     let mut cluster = started(4);
     cluster.block_hooks();

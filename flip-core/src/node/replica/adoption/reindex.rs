@@ -74,7 +74,7 @@ impl ReplicaManager {
             members.renumber(cx, index_map);
         }
 
-        gossip.reindex(index_map, &config, &cx.item_index);
+        gossip.reindex(cx, index_map);
         leases.reindex(cx, index_map, old);
         leases.apply_voter_set(cx);
         // Remember the addresses that have left their leased items, for as long as such a lease may

@@ -127,6 +127,7 @@ impl TestCluster {
                 is_fenced: false,
                 inspects_host: false,
                 bans: stored.bans,
+                definitions: stored.definitions,
                 ..HostSetup::in_process()
             },
             is_federation: false,

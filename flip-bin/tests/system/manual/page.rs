@@ -175,7 +175,8 @@ fn start(word: &str) -> Result<Start> {
 fn take_block<'a>(step: &'a str, section: &mut Section) -> Result<(Option<String>, &'a str)> {
     let Some(rest) = step.strip_prefix("block ") else { return Ok((None, step)) };
     let (position, rest) = rest.split_once(' ').context("expected `block N`, and then a step")?;
-    Ok((Some(section.take_block(position.parse()?)?), rest))
+    let repeated = rest.strip_prefix("again ");
+    Ok((Some(section.take_block(position.parse()?, repeated.is_some())?), repeated.unwrap_or(rest)))
 }
 
 /// Returns the headings and steps of a file, with their lines. An indented line continues a step.

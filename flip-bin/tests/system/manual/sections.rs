@@ -10,23 +10,27 @@ pub struct Section {
 
 struct Block {
     line: usize,
-    /// None once a step has taken it.
-    text: Option<String>,
+    text: String,
+    has_step: bool,
 }
 
 impl Section {
-    /// Takes a block for a step. The first one has the position 1.
-    pub fn take_block(&mut self, position: usize) -> Result<String> {
+    /// Takes a block for a step. The first one has the position 1. A further step for the same block
+    /// has to say so, because it is more often a typo.
+    pub fn take_block(&mut self, position: usize, is_repeated: bool) -> Result<String> {
         let count = self.blocks.len();
         let block = position.checked_sub(1).and_then(|index| self.blocks.get_mut(index));
         let block =
             block.with_context(|| format!("there is no block {position}: the section has {count}"))?;
-        block.text.take().with_context(|| format!("block {position} already has a step"))
+
+        ensure!(is_repeated || !block.has_step, "block {position} already has a step");
+        block.has_step = true;
+        Ok(block.text.clone())
     }
 
     /// Returns the line of the first block that no step has taken.
     pub fn line_of_block_left(&self) -> Option<usize> {
-        self.blocks.iter().find(|block| block.text.is_some()).map(|block| block.line)
+        self.blocks.iter().find(|block| !block.has_step).map(|block| block.line)
     }
 }
 
@@ -46,7 +50,7 @@ pub fn of_page(text: &str) -> Result<Vec<Section>> {
 
             let section =
                 sections.last_mut().with_context(|| format!("line {number} is under no heading"))?;
-            section.blocks.push(Block { line: number, text: Some(text) });
+            section.blocks.push(Block { line: number, text, has_step: false });
         } else if line.starts_with('#') {
             let heading = line.trim_start_matches(['#', ' ']).to_owned();
             let is_new = sections.iter().all(|section| section.heading != heading);

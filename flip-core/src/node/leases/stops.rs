@@ -85,8 +85,11 @@ impl StopTimes {
         self.claimed.remove(&position);
     }
 
-    pub(super) fn on_granted_to_holder(&mut self, cx: &Ctx, id: ItemId) {
-        self.met_holders.insert(id, cx.definitions.current_hash(id));
+    pub(super) fn on_granted_to_holder(&mut self, cx: &mut Ctx, id: ItemId) {
+        let hash = cx.definitions.current_hash(id);
+        if self.met_holders.insert(id, hash) != Some(hash) {
+            cx.definitions.end_promises_before(id);
+        }
     }
 
     fn has_met_definition(&self, cx: &Ctx, id: ItemId) -> bool {

@@ -24,7 +24,8 @@ impl ReplicaManager {
         action: ItemAction,
     ) {
         let requester = Requester::Command(request);
-        let mode = self.check_mode_change(base).and_then(|()| next_mode(base.cx.config.item_at(at), action));
+        let mode =
+            self.check_mode_change(base, action).and_then(|()| next_mode(base.cx.config.item_at(at), action));
         let mode = match mode {
             Ok(mode) => mode,
             Err(why) => return self.answer_edit(base, requester, Err(why)),
@@ -39,10 +40,16 @@ impl ReplicaManager {
         self.write_next(base);
     }
 
-    fn check_mode_change(&mut self, base: &LowerLayers) -> Result<(), CommandFailure> {
+    fn check_mode_change(&mut self, base: &LowerLayers, action: ItemAction) -> Result<(), CommandFailure> {
         refuse_if_leaving(base)?;
         let force = false;
         self.check_editable(force)?;
+
+        // The edit would take effect when this server is back, and end a stop that came meanwhile.
+        if action != ItemAction::Stop && !base.members.has_quorum {
+            let me = &base.cx.config.my().id;
+            return Err(format!("nothing was changed: {me} has no quorum; run this on another server").into());
+        }
 
         // An older release would start an item that is stopped.
         let LowerLayers { cx, members, .. } = base;

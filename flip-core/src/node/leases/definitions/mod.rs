@@ -23,6 +23,9 @@ pub(super) struct Definitions {
     pub(super) promised: PromisedDefinitions,
     /// The items that have an unclean flag, which blocks as a promise does.
     pub(super) unclean: BTreeSet<ItemId>,
+    /// The items whose ended definition has expired without a release. Its holder may yet report that
+    /// it has failed to stop.
+    pub(super) unreleased: BTreeSet<ItemId>,
 }
 
 impl NodeLeases {
@@ -41,6 +44,7 @@ impl NodeLeases {
             }
         }
         let Ctx { definitions: history, item_index, .. } = cx;
+        self.definitions.unreleased.retain(|id| item_index.find(*id).is_some());
         history.prune(|id| item_index.find(id).is_some() || self.definitions.unclean.contains(&id));
         changed
     }
@@ -54,6 +58,9 @@ impl NodeLeases {
 
     /// Sets the items that have an unclean flag.
     pub(crate) fn set_unclean(&mut self, items: impl Iterator<Item = ItemId>) {
-        self.definitions.unclean = items.collect();
+        let former = std::mem::replace(&mut self.definitions.unclean, items.collect());
+        for cleared in former.difference(&self.definitions.unclean) {
+            self.definitions.unreleased.remove(cleared);
+        }
     }
 }

@@ -71,6 +71,23 @@ fn a_removed_item_that_is_unclean_blocks_through_a_power_cut_until_it_is_confirm
 }
 
 #[test]
+fn a_failed_stop_that_is_reported_after_the_failover_still_blocks_its_disk() {
+    let mut cluster = started(files());
+    cluster.broken_assumption = Some("X6");
+    cluster.machines[0].services.stop = Some(StopBehavior::Fails);
+    cluster.cut_off(&[0]);
+    cluster.edit(1, r#"[{"change_item": {"system": "job", "item": "x", "change": {"disk": "sdc"}}}]"#);
+    cluster.run(30 * SECOND);
+    cluster.heal();
+    cluster.run(5 * SECOND);
+
+    let value = r#"{"name": "new", "disk": "sda", "prefer": "b"}"#;
+    cluster.edit(1, &format!(r#"[{{"set_item": {{"system": "job", "value": {value}, "new": true}}}}]"#));
+    cluster.run(30 * SECOND);
+    assert!(!has_started(&cluster, "new"));
+}
+
+#[test]
 fn an_unchanged_item_fails_over_beside_an_ended_definition() {
     let mut cluster = with_unclean_rename();
     cluster.power_off(1);

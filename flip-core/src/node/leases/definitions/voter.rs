@@ -21,6 +21,8 @@ pub(crate) struct ClaimedDefinition {
 pub(in crate::node::leases) struct Admission {
     promise: PromisedDefinition,
     is_cleared: bool,
+    /// True if it takes the place of an unreleased promise for an ended definition.
+    follows_silent_holder: bool,
 }
 
 impl NodeLeases {
@@ -42,7 +44,7 @@ impl NodeLeases {
             PromisedDefinition { epoch: claim.epoch, hash, revision, allows_start: false, is_of_other_file };
         let is_current = cx.definitions.current_hash(id) == Some(hash);
         if is_of_other_file && !is_current {
-            return Ok(Admission { promise, is_cleared: true });
+            return Ok(Admission { promise, is_cleared: true, follows_silent_holder: false });
         }
 
         // A promise that lasts is extended in any case, also for less than it has named before.
@@ -62,7 +64,11 @@ impl NodeLeases {
         }
 
         promise.allows_start = may_start || had_start;
-        Ok(Admission { promise, is_cleared: promise.allows_start || stage == DefinitionStage::Held })
+        Ok(Admission {
+            promise,
+            is_cleared: promise.allows_start || stage == DefinitionStage::Held,
+            follows_silent_holder: known.is_none() && self.has_unreleased_ended_definition(cx, id),
+        })
     }
 
     /// Records the definition of a claim that was granted. Returns the answer for the claimant, if it
@@ -71,7 +77,7 @@ impl NodeLeases {
         &mut self,
         cx: &mut Ctx,
         id: ItemId,
-        Admission { promise, is_cleared }: Admission,
+        Admission { promise, is_cleared, follows_silent_holder }: Admission,
     ) -> Option<Clearance> {
         // A renewal would revive a conflicting promise that has expired.
         let terms = (promise.hash, promise.allows_start);
@@ -82,7 +88,11 @@ impl NodeLeases {
         }
 
         self.definitions.promised.insert(&cx.definitions, id, promise);
-        if cx.definitions.current_hash(id) == Some(promise.hash) && !self.definitions.unclean.contains(&id) {
+        self.definitions.unreleased.extend(follows_silent_holder.then_some(id));
+
+        let may_still_run =
+            self.definitions.unclean.contains(&id) || self.definitions.unreleased.contains(&id);
+        if cx.definitions.current_hash(id) == Some(promise.hash) && !may_still_run {
             cx.definitions.forget_ended(id);
         }
 
@@ -91,10 +101,19 @@ impl NodeLeases {
     }
 
     pub(in crate::node::leases) fn forget_expired_promise(&mut self, cx: &Ctx, id: ItemId) {
+        if self.has_unreleased_ended_definition(cx, id) {
+            self.definitions.unreleased.insert(id);
+        }
         self.definitions.promised.remove(id);
         if let Some(position) = cx.item_index.find(id).filter(|at| !self.is_promised(*at, cx.now)) {
             self.voter.forget(position, id);
         }
+    }
+
+    fn has_unreleased_ended_definition(&self, cx: &Ctx, id: ItemId) -> bool {
+        let epoch = cx.item_index.find(id).and_then(|position| self.voter.promised_epoch(position));
+        let promised = self.definitions.promised.get(id);
+        promised.is_some_and(|it| Some(it.epoch) == epoch && cx.definitions.current_hash(id) != Some(it.hash))
     }
 
     /// Returns whether nothing that this voter knows of keeps an item's current definition from

@@ -1,4 +1,5 @@
-use crate::interface::ItemAction::{Start, Stop};
+use crate::interface::ItemAction::{Pause, Start, Stop};
+use crate::interface::NodeInput;
 use crate::io::HookAction;
 use crate::report::stop::StopProgress;
 use crate::sim::fleet::StopBehavior;
@@ -60,6 +61,21 @@ fn a_standby_that_has_missed_the_stop_gets_no_lease() {
     cluster.item_command(2, "x", Stop).unwrap();
     cluster.run(30 * SECOND);
     assert!(cluster.effects.hooks.iter().all(|(_, action, ..)| *action != HookAction::Alive));
+}
+
+#[test]
+fn an_earlier_pause_on_a_server_that_is_cut_off_does_not_end_a_stop() {
+    for cut_for in [MS(1), 5 * SECOND] {
+        let mut cluster = started();
+        cluster.cut_off(&[2]);
+        cluster.run(cut_for);
+        cluster.feed(2, NodeInput::ItemCommand { request: 99, item: "x".to_owned(), action: Pause });
+        cluster.item_command(1, "x", Stop).unwrap();
+
+        cluster.heal();
+        cluster.run(30 * SECOND);
+        assert_eq!(cluster.holders(), [0; 0]);
+    }
 }
 
 #[test]

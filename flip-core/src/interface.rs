@@ -90,6 +90,11 @@ pub enum NodeInput<'a> {
     Checked { id: u64, result: Result<(), CheckFault> },
     /// The result of an [`Effect::Monitor`]; none if `observe` has failed.
     Monitored { item: ItemId, present: Option<bool> },
+    /// The result of an [`Effect::ProbeResources`].
+    ResourcesProbed { item: ItemId, copies: Vec<ResourceCopy> },
+    /// The driver has looked at the units of a service that is here, because one has exited or a
+    /// check has failed. In the second case this comes before the result of the check.
+    ServiceSeen { item: ItemId, sight: ServiceSight },
     /// The result of an [`Effect::InspectHost`].
     HostInspected { id: u64, findings: HostFindings },
     /// The result of an [`Effect::Probe`].
@@ -338,6 +343,31 @@ pub enum StateWrite {
     VoterState(Vec<u8>),
 }
 
+/// A resource of a service that runs on a host, although flip has not started it there.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize)]
+pub struct ResourceCopy {
+    /// Its position in the service's `group`.
+    pub position: usize,
+    /// The name that the status shows.
+    pub name: String,
+    /// True if it is a fault even beside a holder. A mount may be meant to be everywhere.
+    pub is_exclusive: bool,
+}
+
+/// The state of a service's units.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ServiceSight {
+    /// Each one runs as before, or was stopped cleanly.
+    Settled,
+    /// One is between two runs, or has begun a new one since the last look.
+    Restarting,
+    /// Somebody else is starting or stopping one.
+    Pending,
+    /// One has failed, and systemd does not restart it.
+    Crashed,
+}
+
 /// An output for the user of a node: the daemon's systems, or a program's handlers.
 #[derive(Debug)]
 pub enum Effect {
@@ -357,6 +387,9 @@ pub enum Effect {
     Check(CheckCall),
     /// Call the `observe` of an item's script.
     Monitor { id: ItemId, item: ItemRef },
+    /// Find the resources of a service that run on this host outside of flip. Only a driver that has
+    /// set `HostSetup::inspects_host` is asked.
+    ProbeResources { id: ItemId, item: ItemRef },
     /// Find out what this host lacks to bring up the items of a config that is not in use. Only a
     /// driver that has set `HostSetup::inspects_host` is asked.
     InspectHost { id: u64, inspection: HostInspection },

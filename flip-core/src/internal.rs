@@ -18,7 +18,7 @@ pub use crate::embedded::{
 pub use crate::interface::{
     Alert, ChangeMode, ChangeOptions, CommandFailure, Effect, FailureKind, HostFindings, HostInspection,
     HostProblem, HostState, ItemAction, NodeInput, NodeOutput, ProgramSystems, ProgramWait, RecoveryCause,
-    StateWrite, StopReason, SystemFault, SystemRole,
+    ResourceCopy, ServiceSight, StateWrite, StopReason, SystemFault, SystemRole,
 };
 pub use crate::lifecycle::{
     ExchangeError, IsLocal, JoinError, JoinProcedure, JoinTarget, Lifecycle, LifecycleInput, LifecycleOutput,

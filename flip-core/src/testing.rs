@@ -42,7 +42,15 @@ pub fn items(count: usize) -> Vec<Item> {
 /// Returns a check that runs every second, with default settings.
 pub fn check(kind: CheckKind) -> Check {
     let ms = Duration::from_millis;
-    Check { kind, interval: ms(1000), timeout: ms(500), rise: 1, fall: 3, passes_on: None }
+    Check {
+        kind,
+        interval: ms(1000),
+        timeout: ms(500),
+        rise: 1,
+        fall: 3,
+        passes_on: None,
+        start_period: None,
+    }
 }
 
 /// Returns a [`check`] that runs a program.

@@ -22,10 +22,14 @@ for unit; do
         *) order="Before=$own" ;;
     esac
 
+    # A mount that is only skipped would satisfy `Requires=`, and that unit would run on the empty folder.
+    case $dir in *.mount.d) test=Assert ;; *) test=Condition ;; esac
+
     mkdir -p "./$dir"
     printf '%s\n' "# Written by flip: only the server that holds this unit may start it." "[Unit]" \
-        "ConditionPathExists=$PWD/$dir/held-by-flip" "$order" >"./$dir/$own.conf"
-    # flip may have started it when no drop-in could be written. Otherwise flip is about to stop it.
+        "${test}PathExists=$PWD/$dir/held-by-flip" "$order" >"./$dir/$own.conf"
+    # flip may have started it when no drop-in could be written. Otherwise flip is about to take it over, or removes
+    # the marker when a probe finds it stopped.
     ! systemctl --quiet is-active -- "$unit" || touch "./$dir/held-by-flip"
     has_changed=1
 done

@@ -281,6 +281,10 @@ fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
                 "waiting until {item} has stopped on {on}, because an edit may have moved a part of it here"
             )
         }
+        WaitReason::RunsOutside { resource, on } => {
+            format!("{resource} runs on {on} outside of flip, so flip starts no second copy; stop it there")
+        }
+        WaitReason::ResourceProbe { on } => format!("waiting until {on} has looked whether it runs there"),
         WaitReason::Clearance => "waiting until the voters allow its new definition to start".to_owned(),
         WaitReason::Stopping { on: Some(on) } => {
             format!("{on} may still run it; waiting until {on} has released it, or its time to stop is over")

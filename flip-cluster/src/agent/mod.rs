@@ -372,6 +372,7 @@ impl EffectHandler for Agent {
             // These are for the daemon's addresses, health checks, scripts and federation.
             Effect::Check(_)
             | Effect::Monitor { .. }
+            | Effect::ProbeResources { .. }
             | Effect::InspectHost { .. }
             | Effect::StopAnnouncing { .. }
             | Effect::Probe { .. }

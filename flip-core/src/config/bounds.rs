@@ -120,6 +120,8 @@ pub const TOTAL_CHECKS: usize = 20_000;
 pub const CHECK_INTERVAL: RangeInclusive<u64> = 50..=3_600_000;
 /// `timeout` of a check, in milliseconds.
 pub const CHECK_TIMEOUT: RangeInclusive<u64> = 10..=600_000;
+/// A check's `start_period`, in milliseconds.
+pub(crate) const CHECK_START_PERIOD: RangeInclusive<u64> = 1000..=3_600_000;
 /// `rise` and `fall` of a check.
 pub const CHECK_COUNT: RangeInclusive<u64> = 1..=1000;
 /// Bytes of a text in a check, such as a query or a path.

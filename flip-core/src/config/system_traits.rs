@@ -17,6 +17,9 @@
 //! | `waits_for_former_items` | - | - | - | - | yes | yes | yes |
 //! | `is_redefined_in_place` | - | - | - | - | - | yes | yes |
 //! | `has_preflight_of_resources` | - | - | - | - | - | yes | yes |
+//! | `probes_before_start` | - | - | - | - | - | - | yes |
+//! | `keeps_what_works` | - | - | - | - | - | - | yes |
+//! | `reports_starts` | - | - | - | - | - | - | yes |
 //!
 //! A user's script with `runs_services = true` gets a "yes" in the first six rows. Any script gets
 //! one for `outlasts_verdict` by a `stop_timeout`, which only `services` has by default.
@@ -77,6 +80,23 @@ impl<L: ItemStore> System<L> {
     /// Returns whether the servers try an edited item's resources before the edit is made.
     pub(crate) const fn has_preflight_of_resources(&self) -> bool {
         self.hooks.runs_groups
+    }
+
+    /// Returns whether the servers look for running copies of a new resource before flip starts it.
+    /// A replicated item belongs on all of them.
+    pub(crate) fn probes_before_start(&self) -> bool {
+        self.hooks.gets_addresses && self.kind == SystemKind::Shard && !self.trial
+    }
+
+    /// Returns whether an item that has failed on all servers stays on the last one, with the
+    /// resources that work.
+    pub(crate) fn keeps_what_works(&self) -> bool {
+        self.hooks.gets_addresses && self.kind == SystemKind::Shard
+    }
+
+    /// Returns whether the driver says when a resource is starting, so that no check judges that.
+    pub(crate) const fn reports_starts(&self) -> bool {
+        self.hooks.gets_addresses
     }
 }
 
@@ -139,6 +159,9 @@ mod tests {
             "waits_for_former_items" => system.waits_for_former_items(),
             "is_redefined_in_place" => system.is_redefined_in_place(),
             "has_preflight_of_resources" => system.has_preflight_of_resources(),
+            "probes_before_start" => system.probes_before_start(),
+            "keeps_what_works" => system.keeps_what_works(),
+            "reports_starts" => system.reports_starts(),
             other => panic!("the table has a question `{other}`"),
         }
     }

@@ -147,6 +147,8 @@ impl NodeParts {
                     items.on_observe_result(base, at, present, now);
                 }
             }
+            NodeInput::ResourcesProbed { item, copies } => items.on_resources_probed(base, item, copies),
+            NodeInput::ServiceSeen { item, sight } => items.on_service_seen(base, item, sight),
             NodeInput::HostInspected { id, findings } => replica.on_host_inspected(base, items, id, findings),
             NodeInput::Probed { item, answered } => items.on_probed(base, item, answered),
             NodeInput::WitnessAnswered { nonce } => base.members.witness.on_pong(nonce),

@@ -175,7 +175,7 @@ impl Node {
     #[doc(hidden)]
     pub fn observed(&mut self, item: ItemId, present: Option<bool>, now: Time) {
         if let Some(at) = self.parts.base.cx.find_item(item) {
-            self.parts.items.on_observe_result(&self.parts.base, at, present, now);
+            self.parts.items.on_observe_result(&mut self.parts.base, at, present, now);
         }
     }
 
@@ -292,7 +292,10 @@ fn released_effect(effect: Effect) -> Option<Output> {
         Effect::Probe { item } => Output::Look { item },
         Effect::PingWitness { nonce } => Output::PingWitness { nonce },
         Effect::Message { from, topic, data } => Output::Heard { from, topic, data },
-        Effect::Monitor { .. } | Effect::InspectHost { .. } | Effect::Query { .. } => return None,
+        Effect::Monitor { .. }
+        | Effect::ProbeResources { .. }
+        | Effect::InspectHost { .. }
+        | Effect::Query { .. } => return None,
     })
 }
 

@@ -161,6 +161,7 @@ impl Node {
             inspects_host,
         } = host;
 
+        let is_first_run = definitions.is_empty() && longest_lease.is_none();
         let mut parts = NodeParts::new(config, generation, seed, keys, scale, now);
         parts.base.cx.is_federation = is_federation;
         parts.base.cx.wall_clock_at_start_ms = wall_clock_ms;
@@ -210,6 +211,7 @@ impl Node {
             parts.replica.set_script_rules(scripts);
         }
         if inspects_host {
+            parts.items.start_probes(&mut parts.base, is_first_run);
             parts.replica.enable_host_inspection();
         }
 

@@ -54,8 +54,10 @@ pub(crate) trait EligibilitySource {
     fn holders(&self, at: ItemRef) -> HolderList;
     /// Returns whether a server must not get the item, because another host may have it.
     fn may_be_held_elsewhere(&self, server: usize, at: ItemRef) -> bool;
-    /// Returns the items of a system for which `is_failing` or `may_be_held_elsewhere` may be true;
-    /// none if that may be any item.
+    /// Returns the one server on which a new service runs already.
+    fn server_with_sole_copy(&self, at: ItemRef) -> Option<usize>;
+    /// Returns the items of a system for which `is_failing`, `may_be_held_elsewhere` or
+    /// `server_with_sole_copy` may matter; none if that may be any item.
     fn troubled_items(&self, system: usize) -> Option<Vec<usize>>;
 }
 
@@ -174,6 +176,14 @@ impl<'a, S: EligibilitySource> SystemRules<'a, S> {
         let at = ItemRef { system: self.system, item };
         if self.cluster.may_be_held_elsewhere(server, at) {
             return false;
+        }
+        // The service begins there, even in a hold-down or with a failed preflight.
+        if let Some(host) = self.cluster.server_with_sole_copy(at)
+            && self.ready[host]
+            && self.config.item_at(at).may_be_on(host)
+            && !self.cluster.is_failing(host, at)
+        {
+            return server == host;
         }
 
         if let Some(cell) = self.candidates.get(item)

@@ -14,7 +14,8 @@ use crate::base::event::ItemState;
 use crate::base::sorted_map::SortedMap;
 use crate::report::hint::{join_first_names, join_names, pluralize};
 use crate::report::status::{
-    ExposureCause, ItemStatus, MemberState, MemberStatus, PLUGIN_PROBLEM_PREFIX, POOL_PROBLEM_PREFIX, Status,
+    COPY_PROBLEM_PREFIX, ExposureCause, ItemStatus, MemberState, MemberStatus, PLUGIN_PROBLEM_PREFIX,
+    POOL_PROBLEM_PREFIX, Status,
 };
 
 /// The number of problems that one line names.
@@ -42,6 +43,9 @@ impl Status {
         let plugins = self
             .reported_subjects(PLUGIN_PROBLEM_PREFIX)
             .map(|(plugin, server)| format!("the plugin {plugin} fails on {server}"));
+        let copies = self
+            .reported_subjects(COPY_PROBLEM_PREFIX)
+            .map(|(item, server)| format!("a part of {item} runs on {server} outside of flip"));
         // After its start, a voter grants no leases until all grants of its previous run have
         // expired.
         let leases = self.grants_in_ms.map(|left| {
@@ -53,11 +57,15 @@ impl Status {
             item.stray_copy_on().is_none() && item.second_copy().is_none() && !is_correctly_placed(item)
         });
         let (unheld, moving): (Vec<_>, Vec<_>) = misplaced.partition(|item| is_unheld(item));
+        let (partly_started, unheld): (Vec<_>, Vec<_>) =
+            unheld.into_iter().partition(|item| partly_started_on(item).is_some());
 
         self.own_link_problem()
             .into_iter()
             .chain(quorum)
             .chain(self.items.iter().filter_map(describe_second_copy))
+            .chain(copies)
+            .chain(partly_started.into_iter().flat_map(|item| self.describe_partly_started(item)))
             .chain(self.describe_unheld_items(&unheld))
             .chain(self.unhealthy_items())
             .chain(self.stray_copies())
@@ -78,6 +86,11 @@ impl Status {
         let mut faults = addresses.filter_map(|item| item.unusable.as_ref());
         let fault = faults.find(|fault| fault.returns_in_ms.is_none())?;
         Some(format!("on this server, {}", fault.why))
+    }
+
+    fn describe_partly_started(&self, item: &ItemStatus) -> Option<String> {
+        let server = partly_started_on(item)?;
+        Some(format!("{} has not fully started on {server}{}", item.item, self.describe_error(item)))
     }
 
     /// Describes the items without a holder, in one line per cause.
@@ -362,6 +375,11 @@ fn describe_unfit_servers(item: &ItemStatus) -> String {
 /// Returns the servers that hold an item although it does not work there.
 fn unhealthy_holders(item: &ItemStatus) -> impl Iterator<Item = &String> {
     servers_in_state(item, ItemState::Active).filter(|server| item.unhealthy_on.contains(server))
+}
+
+/// Returns the server that keeps an item although its start fails there.
+fn partly_started_on(item: &ItemStatus) -> Option<&String> {
+    servers_in_state(item, ItemState::Acquiring).find(|server| item.unhealthy_on.contains(server))
 }
 
 /// Returns the servers on which an item is in this state.

@@ -170,6 +170,9 @@ pub const PREFLIGHT_CHECK: &str = "preflight";
 #[doc(hidden)]
 pub const POOL_PROBLEM_PREFIX: &str = "pool of ";
 
+/// The beginning of the key under which a server has a resource of a service outside of flip.
+pub(crate) const COPY_PROBLEM_PREFIX: &str = "copy of ";
+
 /// The beginning of the key under which a server reports a plugin that fails.
 #[doc(hidden)]
 pub const PLUGIN_PROBLEM_PREFIX: &str = "plugin ";

@@ -359,6 +359,18 @@ pub enum WaitReason {
         /// The server on which that item may still run.
         on: String,
     },
+    /// One of its resources runs outside of flip, so flip starts no further copy.
+    RunsOutside {
+        /// That resource.
+        resource: String,
+        /// The server on which it runs.
+        on: String,
+    },
+    /// A server has not said yet whether a new resource runs there.
+    ResourceProbe {
+        /// That server.
+        on: String,
+    },
     /// An edit has changed it, and the voters have not yet allowed its new definition to start.
     Clearance,
     /// An operator has stopped or removed it, but a server may still have its lease.

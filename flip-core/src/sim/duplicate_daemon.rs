@@ -306,6 +306,7 @@ impl SimWorld {
                 | Effect::Refresh(_)
                 | Effect::Check(_)
                 | Effect::Monitor { .. }
+                | Effect::ProbeResources { .. }
                 | Effect::InspectHost { .. }
                 | Effect::StopAnnouncing { .. }
                 | Effect::Probe { .. }

@@ -69,7 +69,8 @@ impl Items {
         for (system, planned) in planned.into_iter().enumerate() {
             let spec = &base.cx.config.systems[system];
             let is_host_owned = |item: &ModelItem| host_owners.has(item.id);
-            if spec.trial || !spec.items.iter().any(is_host_owned) {
+            let has_copy = self.copies.all(base).any(|(at, ..)| at.system == system);
+            if spec.trial || !(has_copy || spec.items.iter().any(is_host_owned)) {
                 let placed = self.assignment.placement(system).to_vec();
                 assert_eq!(placed, planned, "flip plan disagrees on {}", spec.name);
             }

@@ -706,6 +706,7 @@ impl SimWorld {
             // trace.
             Effect::Message { data, .. } => self.trace.bytes(&data),
             Effect::Monitor { id, .. } => self.hosts[index].inbox.push_back(QueuedInput::Monitored { id }),
+            Effect::ProbeResources { .. } => unreachable!("only the fleet has services"),
             Effect::InspectHost { id, .. } => {
                 self.hosts[index].inbox.push_back(QueuedInput::HostInspected { id })
             }

@@ -6,9 +6,10 @@ use serde_json::{Map, Value, json};
 
 use crate::base::time::millis;
 use crate::config::{Check, CheckKind, Config, Item, System};
+use crate::io::HookAction;
 use crate::sim::SimProtocol;
 use crate::testing;
-use crate::testing::cluster::{TestCluster, read_file};
+use crate::testing::cluster::{TestCluster, host_ip, read_file};
 
 /// Returns a config for each letter, with one item that has a check. `change` adjusts them.
 fn configs(ids: &str, change: impl Fn(&mut Config)) -> impl Iterator<Item = Config> {
@@ -32,6 +33,32 @@ impl TestCluster {
         }
         cluster.settle();
         cluster
+    }
+
+    /// Starts the daemons a, b and c with these items in the system `services`.
+    pub(crate) fn with_services(items: Value) -> Self {
+        let server =
+            |(id, at): (&str, usize)| (id.to_owned(), json!({"ip": host_ip(at), "systems": ["services"]}));
+        let servers: Map<_, _> = ["a", "b", "c"].into_iter().zip(0..).map(server).collect();
+        let file = |id: &String| {
+            let systems =
+                json!({"services": {"stop_timeout": "1s", "observe_interval": "10s", "data": items}});
+            json!({"edition": 2028, "id": id, "servers": servers, "cluster": {"system": systems}}).to_string()
+        };
+
+        let mut cluster = Self::from_files(1, servers.keys().map(file).collect());
+        cluster.effects.observes_services = true;
+        cluster
+    }
+
+    /// Returns the servers that have called `alive` for an item, in order.
+    pub(crate) fn starts_of(&self, item: &str) -> Vec<usize> {
+        let starts = self
+            .effects
+            .hooks
+            .iter()
+            .filter(|(_, action, name, _)| *action == HookAction::Alive && name == item);
+        starts.map(|(at, ..)| *at).collect()
     }
 
     /// Like [`Self::new`] without catalogs, for tests that swap configs, or build one that no file

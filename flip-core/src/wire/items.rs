@@ -13,6 +13,8 @@ pub(crate) const ITEM_MESSAGE_VERSION: u16 = 5;
 pub(crate) const RELEASE_ALL_VERSION: u16 = 7;
 /// The first feature version that knows the modes of items, and the system `services`.
 pub(crate) const ITEM_MODE_VERSION: u16 = 8;
+/// The first feature version that reads [`ItemMessage::ProbeQuestion`] and its answer.
+pub(crate) const RESOURCE_PROBE_VERSION: u16 = 9;
 /// The kind of an [`ItemMessage`] on the wire.
 pub(crate) const ITEM_MESSAGE_KIND: u8 = 40;
 
@@ -28,6 +30,28 @@ pub(crate) enum ItemMessage {
         session: u64,
         counter: u32,
     },
+    /// Asks whether a resource of this service runs on the receiver's host, outside of flip.
+    ProbeQuestion(u64),
+    /// The answer. A server that has such a copy also sends it unasked.
+    ProbeAnswer(ProbeAnswer),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct ProbeAnswer {
+    pub(crate) item: u64,
+    /// The hash of the item's definition on the sender.
+    pub(crate) definition: Option<u64>,
+    pub(crate) copy: Option<FoundCopy>,
+}
+
+/// A resource that runs outside of flip. Of several, this is the one that matters most.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct FoundCopy {
+    pub(crate) resource: String,
+    /// True if it ran before flip knew of it, so that flip must not start it elsewhere.
+    pub(crate) is_new: bool,
+    /// True if it is a fault even beside a holder.
+    pub(crate) is_exclusive: bool,
 }
 
 /// The changes of a member's facts from sequence number `seq - 1` to `seq`.
@@ -66,14 +90,20 @@ mod tests {
         let delta = ItemMessage::Delta(FactsDelta { generation: 3, seq: 9, departing: true, changes });
         let request = ItemMessage::HandoverRequest(vec![7, 8]);
         let release = ItemMessage::ReleaseAll { session: 7, counter: 8 };
+        let copy = Some(FoundCopy { resource: "x".to_owned(), is_new: true, is_exclusive: false });
+        let answer = ItemMessage::ProbeAnswer(ProbeAnswer { item: 7, definition: Some(8), copy });
 
-        for (message, bytes) in
-            [(delta, &[0, 3, 9, 1, 1, 7, 1, 20][..]), (request, &[1, 2, 7, 8]), (release, &[2, 7, 8])]
-        {
+        for (message, bytes) in [
+            (delta, &[0, 3, 9, 1, 1, 7, 1, 20][..]),
+            (request, &[1, 2, 7, 8]),
+            (release, &[2, 7, 8]),
+            (ItemMessage::ProbeQuestion(7), &[3, 7]),
+            (answer, &[4, 7, 1, 8, 1, 1, b'x', 1, 0]),
+        ] {
             assert_eq!(message.encode(), bytes);
             assert_eq!(ItemMessage::decode(bytes), Some(message));
             assert_eq!(ItemMessage::decode(&bytes[..bytes.len() - 1]), None);
         }
-        assert_eq!(ItemMessage::decode(&[3, 0]), None, "a later release has added it");
+        assert_eq!(ItemMessage::decode(&[5, 0]), None, "a later release has added it");
     }
 }

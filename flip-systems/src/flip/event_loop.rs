@@ -17,6 +17,7 @@ mod events;
 mod hooks;
 mod host_access;
 mod requests;
+mod services;
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -25,7 +26,7 @@ use std::time::Duration;
 
 use flip_core::config::Config;
 use flip_core::id::{ItemId, ItemRef};
-use flip_core::internal::{Effect, HostFindings, HostState, Model, NodeInput, StateWrite};
+use flip_core::internal::{Effect, HostFindings, HostState, Model, NodeInput, ResourceCopy, StateWrite};
 use flip_core::record::MoveCauses;
 use flip_core::status::Status;
 use flip_core::{CheckFault, Neighbour, Node, Time};
@@ -73,6 +74,13 @@ pub(super) enum Wakeup {
         id: ItemId,
         present: Option<bool>,
     },
+    ResourcesProbed {
+        id: ItemId,
+        copies: Vec<ResourceCopy>,
+    },
+    /// The main process of a unit of this service has exited.
+    UnitExited(ItemRef),
+    ServiceSeen(services::ServiceLook),
     HostInspected {
         id: u64,
         findings: HostFindings,
@@ -273,6 +281,7 @@ impl EffectHandler for EventLoop {
             // node must know of the dead link first, or it would try to restore them.
             (item, report) = self.systems.reports().next_report() => Wakeup::Report { item, report },
             (item, present) = self.systems.reports().next_change() => Wakeup::Drift { item, present },
+            item = self.systems.reports().next_exit() => Wakeup::UnitExited(item),
             Some(update) = self.notifier.next_preparation() => Wakeup::Preparing(update),
             Some(present) = self.own_address.recv() => Wakeup::OwnAddress { present },
             nonce = next_witness_reply(self.witness.as_ref()) => Wakeup::WitnessReply(nonce),
@@ -301,6 +310,15 @@ impl EffectHandler for EventLoop {
             Wakeup::Observed { id, present } => {
                 driver.deliver(self, NodeInput::Monitored { item: id, present })
             }
+            Wakeup::ResourcesProbed { id, copies } => {
+                driver.deliver(self, NodeInput::ResourcesProbed { item: id, copies })
+            }
+            Wakeup::UnitExited(item) => {
+                if let Some(item) = self.systems.locate(item) {
+                    self.on_unit_exit(&driver.node, item);
+                }
+            }
+            Wakeup::ServiceSeen(look) => self.on_service_seen(driver, look),
             Wakeup::HostInspected { id, findings } => {
                 driver.deliver(self, NodeInput::HostInspected { id, findings })
             }
@@ -342,10 +360,8 @@ impl EffectHandler for EventLoop {
             Effect::Cancel { hook } => self.cancel_hook(hook),
             Effect::Event(event) => self.emit_event(node, event),
             Effect::Config(config) => self.apply_config(node, config),
-            Effect::Check(call) => {
-                let run = self.checks.probe(call);
-                self.spawn_query(async move { Wakeup::CheckDone { id: call.id, result: run.await } });
-            }
+            Effect::Check(call) => self.run_check(call),
+            Effect::ProbeResources { id, item } => self.probe_resources(id, item),
             Effect::Refresh(call) => {
                 return Some(NodeInput::Refreshed { id: call.id, gone: self.systems.refresh(&call) });
             }

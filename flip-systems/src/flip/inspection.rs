@@ -49,9 +49,7 @@ pub(super) async fn carry_out(
 
     let mut preflights = JoinSet::new();
     for (item, engine) in groups.into_iter().zip(engine.iter().cycle()) {
-        let run = try_out_group(Arc::clone(engine), Arc::clone(&config), item);
-        preflights
-            .spawn(async move { run.await.err().map(|reason| HostProblem { item, reason, is_fatal: true }) });
+        preflights.spawn(try_out_group(Arc::clone(engine), Arc::clone(&config), item));
     }
 
     #[cfg(feature = "ip")]
@@ -59,8 +57,8 @@ pub(super) async fn carry_out(
     while let Some(failure) = runs.join_next().await {
         findings.failed_checks.extend(failure.ok().flatten());
     }
-    while let Some(problem) = preflights.join_next().await {
-        findings.problems.extend(problem.ok().flatten());
+    while let Some(problems) = preflights.join_next().await {
+        findings.problems.extend(problems.unwrap_or_default());
     }
     findings
 }

@@ -171,6 +171,6 @@ pub(crate) async fn try_out_group(
     engine: Arc<Engine>,
     _: Arc<Config>,
     _: flip_core::id::ItemRef,
-) -> Result<(), String> {
+) -> Vec<flip_core::internal::HostProblem> {
     match engine.0 {}
 }

@@ -18,9 +18,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flip_core::config::{Config, Item, System as SystemSpec};
+use flip_core::config::{Config, Item, System as SystemSpec, SystemKind};
 use flip_core::event::Reason;
 use flip_core::id::ItemRef;
+use flip_core::internal::{HostProblem, ResourceCopy};
 use flip_runtime::os::lock;
 
 use self::alive::{FinishedAddresses, alive_in_node};
@@ -32,7 +33,8 @@ use super::engine::{CallReport, Engine, ScriptCall, ScriptHook, ScriptOutcome};
 use super::preflight::Preflights;
 use crate::system::program_hooks::reason;
 use crate::system::{
-    Context, Drift, HookFuture, ObserveFuture, PresenceFuture, Reporter, System, SystemAssignment, delay,
+    AnswerFuture, Context, Drift, HookFuture, ObserveFuture, PresenceFuture, Reporter, System,
+    SystemAssignment, delay,
 };
 
 /// A system whose hooks are scripts.
@@ -202,18 +204,27 @@ impl LuaSystem {
     }
 }
 
-/// Runs the `preflight` of a group of resources, for a config that is not in use.
-pub(crate) async fn try_out_group(
-    engine: Arc<Engine>,
-    config: Arc<Config>,
-    at: ItemRef,
-) -> Result<(), String> {
+/// Runs the `preflight` of a group of resources, and probes them, for a config that is not in use.
+pub(crate) async fn try_out_group(engine: Arc<Engine>, config: Arc<Config>, at: ItemRef) -> Vec<HostProblem> {
     let system = &config.systems[at.system];
     // A script that is not loaded yet counts as passed.
     let Ok(opened) = LuaSystem::new(engine, system, system.hook_timeout(&config.timing)) else {
-        return Ok(());
+        return Vec::new();
     };
-    opened.caller.preflight(at.item, "precheck").await
+
+    let caller = &opened.caller;
+    let (preflight, copies) =
+        tokio::join!(caller.preflight(at.item, "precheck"), caller.ask_service(at.item, "precheck"));
+    let copies: Vec<ResourceCopy> = copies.and_then(|it| serde_json::from_value(it).ok()).unwrap_or_default();
+
+    let names = Vec::from_iter(copies.iter().map(|copy| copy.name.as_str())).join(", ");
+    let warning = (!names.is_empty() && system.kind == SystemKind::Shard).then(|| HostProblem {
+        item: at,
+        reason: format!("flip has found {names} running, and starts no second copy elsewhere"),
+        is_fatal: false,
+    });
+    let failure = preflight.err().map(|reason| HostProblem { item: at, reason, is_fatal: true });
+    failure.into_iter().chain(warning).collect()
 }
 
 /// Converts a report into the result of a hook.
@@ -226,6 +237,10 @@ pub(super) fn hook_result(report: CallReport) -> Result<(), String> {
 
 impl System for LuaSystem {
     fn alive(&self, item: usize, context: &Context) -> HookFuture {
+        if self.caller.is_service {
+            let reporter = self.reporter.clone().map(|reporter| (reporter, item));
+            self.caller.engine.groups().with(self.caller.item_id(item), |it| it.watches.reporter = reporter);
+        }
         self.run_hook(ScriptHook::Alive, item, context)
     }
 
@@ -245,6 +260,11 @@ impl System for LuaSystem {
 
     fn observe_item(&self, item: usize) -> PresenceFuture {
         self.query_presence(item, Occasion::Periodic)
+    }
+
+    fn ask_service(&self, item: usize, question: &'static str) -> AnswerFuture {
+        let caller = Arc::clone(&self.caller);
+        Box::pin(async move { caller.ask_service(item, question).await })
     }
 
     fn forget(&self, item: usize) {

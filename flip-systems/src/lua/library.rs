@@ -25,9 +25,9 @@ pub(super) const SCRIPTS: [(&str, &str); 9] = sources!(
 );
 
 /// The parts of the scripts for services. Their interface may change in any release.
-const SERVICE_MODULES: [(&str, &str); 7] = sources!(
+const SERVICE_MODULES: [(&str, &str); 9] = sources!(
     "library": "address_resource", "command_resource", "ocf_agent", "resource_cgroup", "resource_group",
-    "script_resource", "systemd_unit"
+    "script_resource", "systemctl", "systemd_unit", "unit_preflight"
 );
 
 /// The prefix of a name that means a built-in module, whatever the folder of scripts has.

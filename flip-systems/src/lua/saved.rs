@@ -77,7 +77,7 @@ impl SavedEngine {
             if item.context == HookContext::Host {
                 lock(&engine.shared.host_systems).insert(item.system.clone());
             }
-            engine.groups().with(item.id(), |group| group.notes.clone_from(&item.notes));
+            engine.groups().with(item.id(), |group| group.restore_notes(&item.notes));
         }
         Ok(engine)
     }

@@ -5,7 +5,7 @@
 //! an operator deletes an address. `Drift` also queues the other reports, and the results of
 //! scripts' `preflight`. Any thread may add to it, and the event loop takes the entries out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use flip_core::id::ItemRef;
@@ -64,6 +64,9 @@ pub struct Drift {
     report_ready: Notify,
     preflights: Mutex<BTreeMap<ItemRef, Result<(), String>>>,
     preflight_ready: Notify,
+    /// The services of which a unit's main process has exited.
+    exits: Mutex<BTreeSet<ItemRef>>,
+    exit_ready: Notify,
 }
 
 /// The kind of a report. A later one replaces an earlier one of the same kind that was not taken
@@ -127,6 +130,10 @@ impl Drift {
         wait_for(&self.preflight_ready, || lock(&self.preflights).pop_first()).await
     }
 
+    pub(crate) async fn next_exit(&self) -> ItemRef {
+        wait_for(&self.exit_ready, || lock(&self.exits).pop_first()).await
+    }
+
     pub(crate) async fn next_change(&self) -> (ItemRef, bool) {
         wait_for(&self.change_ready, || lock(&self.changes).pop_first()).await
     }
@@ -147,6 +154,12 @@ impl Reporter {
     /// Reports that an item is on this server although no hook has brought it up.
     pub(crate) fn report_present(&self, item: usize) {
         self.drift.put(ItemRef { system: self.system, item }, true);
+    }
+
+    #[cfg(feature = "lua")]
+    pub(crate) fn report_exit(&self, item: usize) {
+        lock(&self.drift.exits).insert(ItemRef { system: self.system, item });
+        self.drift.exit_ready.notify_one();
     }
 
     #[cfg(feature = "lua")]

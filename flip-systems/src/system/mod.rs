@@ -45,6 +45,11 @@ pub type ObserveFuture = Pin<Box<dyn Future<Output = Result<Vec<usize>, String>>
 #[doc(hidden)]
 pub type PresenceFuture = Pin<Box<dyn Future<Output = Option<bool>> + Send>>;
 
+/// A question to the script of a service. It does nothing before it is polled, and yields none if
+/// the script has no answer.
+#[doc(hidden)]
+pub type AnswerFuture = Pin<Box<dyn Future<Output = Option<serde_json::Value>> + Send>>;
+
 /// The parameters of one call of a hook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Context {
@@ -110,6 +115,12 @@ pub trait System: Send + Sync {
     #[doc(hidden)]
     fn observe_item(&self, _item: usize) -> PresenceFuture {
         Box::pin(std::future::ready(Some(true)))
+    }
+
+    /// Asks one of the `QUESTIONS` of `resource_group.lua`.
+    #[doc(hidden)]
+    fn ask_service(&self, _item: usize, _question: &'static str) -> AnswerFuture {
+        Box::pin(std::future::ready(None))
     }
 
     /// Releases everything kept for this item. It is down, is no longer served, and its position

@@ -74,7 +74,8 @@ pub(super) fn after_init(
         let units: Vec<_> = args.units.iter().rev().map(|unit| shell_quote(unit)).collect();
         steps.push_str(&format!(
             "\nOnly flip may start the service. On each server that may run it, first type:\n\n  \
-             sudo systemctl disable --now {}\n",
+             sudo systemctl disable {}\n\n\
+             It may keep running on one of them, without a restart, if you start flip there first.\n",
             units.join(" ")
         ));
     }

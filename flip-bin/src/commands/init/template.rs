@@ -12,6 +12,8 @@ use crate::shared::commented_json::{CommentedEntry, CommentedJson, write_comment
 
 /// With the default of 5 s, a dead service would keep its address for up to 15 s.
 const CHECK_INTERVAL_MS: u64 = 1000;
+/// Enough for most Java programs and containers to listen.
+const START_PERIOD: &str = "1m";
 
 /// The item of a script's system.
 pub(super) const FIRST_ITEM: &str = "example";
@@ -104,7 +106,11 @@ fn service_system(args: &InitArgs, last_unit: &str) -> CommentedJson {
         addresses => item["ip"] = json!(addresses),
     }
     if !args.checks.is_empty() {
-        item["checks"] = checks(args);
+        let with_start_period = args.checks.iter().map(check_keys).map(|mut check| {
+            check["start_period"] = START_PERIOD.into();
+            check
+        });
+        item["checks"] = with_start_period.collect();
     }
 
     let why = "Each service runs on one server, and never on two. Its `group` starts in order, and then it gets its `ip`.";

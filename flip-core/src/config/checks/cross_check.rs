@@ -1,6 +1,6 @@
 //! Compares the health checks of a config with the rest of the file, once all of it is parsed. It
 //! warns of `when_all_fail` without any check, and of a check that connects to the floating IP that
-//! it guards. It rejects a config with too many checks in total.
+//! it guards. It rejects a `start_period` without a service, and too many checks in total.
 
 use super::{Check, PassesOn};
 use crate::config::bounds;
@@ -12,6 +12,7 @@ pub(in crate::config) fn cross_check(parsed: &ParsedConfig, problems: &mut Probl
     for system in &parsed.cluster.systems {
         total += system.checks.len() + system.items.iter().map(|item| item.checks.len()).sum::<usize>();
         warn_unused_when_all_fail(system, problems);
+        reject_unused_start_period(system, problems);
 
         for item in &system.items {
             for check in &item.checks {
@@ -28,6 +29,16 @@ pub(in crate::config) fn cross_check(parsed: &ParsedConfig, problems: &mut Probl
     if total > bounds::TOTAL_CHECKS {
         let message = format!("found {total} checks in total, expected at most {}", bounds::TOTAL_CHECKS);
         problems.error(&parsed.at, message, "define the checks on the system instead of on each item");
+    }
+}
+
+/// Reports a `start_period` in a check that belongs to no service.
+fn reject_unused_start_period(system: &ParsedSystem, problems: &mut Problems) {
+    let of_items = system.items.iter().filter(|_| !system.is_services).flat_map(|item| &item.checks);
+    if let Some(check) = system.checks.iter().chain(of_items).find(|check| check.start_period.is_some()) {
+        let message = format!("the check `{}` has a `start_period`, but no service that starts", check.kind);
+        let help = "only an item of the system `services` can have such a check, under its own `checks`";
+        problems.error(&system.name.at, message, help);
     }
 }
 

@@ -25,6 +25,10 @@ impl Check {
             Some(PassesOn::One) => digest.text("passes_on: one"),
             Some(PassesOn::Holder) => digest.text("passes_on: holder"),
         }
+        if let Some(period) = self.start_period {
+            digest.text("start_period");
+            digest.duration(period);
+        }
 
         match &self.kind {
             CheckKind::Tcp(to) => digest_endpoint(to, digest),

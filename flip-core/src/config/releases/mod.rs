@@ -31,7 +31,7 @@ pub const EARLIER_RELEASES: [(&str, u16); 2] = [DOWNGRADE_TARGETS[0], DOWNGRADE_
 
 /// The keys that the first two builds of 0.1.0 lack. Each entry has the key's section in the config
 /// reference, its name, and the feature version that introduced it.
-const NEW_KEYS: [(&str, &str, u16); 25] = [
+const NEW_KEYS: [(&str, &str, u16); 26] = [
     ("first", "start", 3),
     ("first", "stop", 3),
     ("ip-items", "first", 3),
@@ -57,6 +57,7 @@ const NEW_KEYS: [(&str, &str, u16); 25] = [
     ("systems", "context", 7),
     ("systems", "fence", 8),
     ("systems", "stop_timeout", 8),
+    ("checks", "start_period", 9),
 ];
 
 /// A kind of value that a key did not take from its beginning.

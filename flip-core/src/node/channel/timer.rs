@@ -92,6 +92,8 @@ pub(crate) enum NodeTimer {
     DropLeftovers,
     /// Check whether removed and redefined items have stopped.
     FormerDefinitions,
+    /// Probe for resources of services that run outside of flip.
+    ResourceProbes,
     /// Ask the voters whether the stopped items still have a holder.
     StopChecks,
     /// Repeat entries of the catalog, and answer commands whose entries were not confirmed in time.
@@ -156,6 +158,7 @@ impl NodeTimer {
             | Self::FirstHome
             | Self::DropLeftovers
             | Self::FormerDefinitions
+            | Self::ResourceProbes
             | Self::StopChecks
             | Self::Catalog
             | Self::Inquiry

@@ -36,10 +36,12 @@ impl Observer<'_> {
         hints.extend(self.address_mismatch_hint());
         hints.extend(self.network_hints(now));
         hints.extend(self.cluster.catalog_hints(self.base));
+        hints.extend(self.copy_hints());
         hints.extend(self.unheld_hints());
         hints.extend(self.reset_hint());
         hints.extend(self.former_definition_hint(now));
         hints.extend(self.ban_hints());
+        hints.extend(self.last_server_hints());
         hints.extend(self.stopped_items_hint());
         hints.extend(self.missing_servers_hint(now));
         hints.extend(cx.nat_hints(now));

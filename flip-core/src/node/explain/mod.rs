@@ -4,6 +4,7 @@
 //! methods for one kind of answer, such as `flip status`, `flip why` or `flip plan`.
 
 mod census;
+mod copies;
 mod exposure;
 pub(crate) mod gauges;
 pub(crate) mod hints;

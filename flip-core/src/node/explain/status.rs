@@ -126,7 +126,7 @@ impl Observer<'_> {
             drained: gossip.is_drained(cx, server),
             inactive: gossip.inactive_reasons(members, server),
             facts,
-            troubles: self.current_problems(server),
+            troubles: self.current_problems(server).into_iter().chain(self.copy_problems(server)).collect(),
             immature_ms: (state == MemberState::Up)
                 .then(|| millis(members.hold_down_end(cx, server, now).since(now)))
                 .filter(|left| *left > 0),

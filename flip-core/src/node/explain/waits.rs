@@ -16,6 +16,7 @@ use crate::node::explain::Observer;
 use crate::node::explain::stops::AwaitedStop;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::demand::ItemDemand;
+use crate::node::items::host::copies::CopyBlocker;
 use crate::node::items::moves::acquisition::AcquireBlocker;
 use crate::node::items::moves::handover::ReleaseBlocker;
 use crate::node::membership::cases::Case;
@@ -34,6 +35,7 @@ impl Observer<'_> {
         let is_misplaced = !not_yet_holding.is_empty() || !still_holding.is_empty();
         let mut waits = self.cluster_wait_reasons(at, assigned, is_misplaced);
         waits.extend(self.stop_wait_reason(at, now));
+        waits.extend(self.copy_wait_reasons(at));
         waits.extend(self.awaited_stop(at, now).map(|AwaitedStop { name, server, .. }| {
             WaitReason::FormerDefinition { item: name, on: cx.server_name(server) }
         }));
@@ -212,6 +214,11 @@ impl Observer<'_> {
                 return None;
             }
             AcquireBlocker::FormerDefinition => WaitReason::Clearance,
+            // `wait_reasons` has named the copy.
+            AcquireBlocker::Copy(CopyBlocker::RunsOn(_)) => return None,
+            AcquireBlocker::Copy(CopyBlocker::NoAnswer(server)) => {
+                WaitReason::ResourceProbe { on: cx.server_name(server) }
+            }
             AcquireBlocker::OtherVersion => WaitReason::ReplacedSystem,
             AcquireBlocker::Lease => {
                 let lease = self.base.leases.explain(cx, at, now);

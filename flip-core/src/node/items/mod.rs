@@ -16,7 +16,7 @@
 //! | --- | --- |
 //! | `steps` | compares the state with the assignment, and chooses the next action |
 //! | `moves` | says when an item may be taken from another server, or released to it |
-//! | `host` | announces and refreshes addresses, and respects those of other tools |
+//! | `host` | announces and refreshes addresses, and respects what runs outside of flip |
 //! | `hooks` | starts the hooks, at most one for an item, and handles their results |
 //! | `fitness` | says which servers could serve an item, and what is wrong on the others |
 //! | `assignment` | computes where each item belongs |
@@ -59,6 +59,7 @@ pub(crate) struct Items {
     pub(crate) fitness: FitnessTracker,
     pub(crate) assignment: Assignment,
     pub(crate) host: HostNetwork,
+    pub(crate) copies: host::copies::ServiceCopies,
     pub(crate) former: moves::former_definitions::FormerDefinitions,
     handover_requests: HandoverRequests,
 }
@@ -82,7 +83,7 @@ impl Items {
         (old, new): (&Model, &Model),
         now: Time,
     ) -> (Vec<Option<usize>>, Vec<usize>) {
-        let Self { table, fitness, assignment, host, former, handover_requests: _ } = self;
+        let Self { table, fitness, assignment, host, copies: _, former, handover_requests: _ } = self;
 
         former.reindex();
         table.reindex(to, new, now);

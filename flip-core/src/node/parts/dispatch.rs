@@ -10,6 +10,7 @@
 //! drained servers and unreleased items, `Told` and `Heard` carry what scripts publish, and `Kept`
 //! acknowledges catalog entries.
 
+use crate::base::id::ItemId;
 use crate::node::channel::fragmentation::ReassembledMessage;
 use crate::node::items::base::LowerLayers;
 use crate::node::parts::NodeParts;
@@ -146,6 +147,10 @@ impl NodeParts {
                 }
             }
             ItemMessage::HandoverRequest(ids) => self.items.on_handover_request(&self.base, server, &ids),
+            ItemMessage::ProbeQuestion(id) => {
+                self.items.copies.on_question(&mut self.base, server, ItemId(id))
+            }
+            ItemMessage::ProbeAnswer(answer) => self.items.on_probe_answer(&mut self.base, server, answer),
             ItemMessage::ReleaseAll { session, counter } => {
                 self.base.leases.on_release_all(&mut self.base.cx, server, ClaimEpoch { session, counter });
             }

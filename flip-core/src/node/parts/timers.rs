@@ -136,6 +136,7 @@ impl NodeParts {
             }
             NodeTimer::Balance => replica.balance_homes(base, items),
             NodeTimer::Voters => self.schedule_voter_agreement(),
+            NodeTimer::ResourceProbes => items.run_probes(base),
             NodeTimer::FormerDefinitions => items.poll_former_definitions(base),
             NodeTimer::StopChecks => base.leases.ask_for_stops(&mut base.cx, &base.members),
             NodeTimer::DropLeftovers => replica.ping_retired_servers(base, items),

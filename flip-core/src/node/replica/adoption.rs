@@ -104,6 +104,7 @@ impl ReplicaManager {
         let index_map = IndexMap::between(&old, &base.cx.config);
         let new_checks = self.reindex(base, items, &index_map, &old);
         base.cx.emit(Effect::Config(Arc::clone(&base.cx.config)));
+        items.update_probes(base, Some(&old));
         items.on_redefined(base, &merged.redefined);
         // Items may have begun or ceased to need a lease (`"isolated": "drop"`).
         items.on_isolation_policy(base, &old, &index_map);

@@ -190,6 +190,10 @@ impl EligibilitySource for HypotheticalCluster<'_> {
         self.item_condition(at).is_some_and(|condition| condition.unclean)
     }
 
+    fn server_with_sole_copy(&self, _: ItemRef) -> Option<usize> {
+        None
+    }
+
     /// A plan examines every item, so that the simulator can check a node's shortcut against it.
     fn troubled_items(&self, _: usize) -> Option<Vec<usize>> {
         None

@@ -1,7 +1,7 @@
 //! The `alive` hook of a service, which stops the resources that an edit has taken from its group,
 //! and starts the others. This is the counterpart of `resource_group.lua` in flip-systems.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use crate::base::event::Reason;
 use crate::base::time::Time;
 use crate::config::scripts::SCRIPT_FLAGS;
 use crate::config::{ConfigSource, ModelItem, NamedScript, ScriptFileStatus, script_names};
+use crate::interface::ResourceCopy;
 use crate::io::{HookAction, HookCall};
 
 /// How often a start looks for the resource that it needs.
@@ -37,6 +38,8 @@ pub(crate) struct Groups {
     /// How long a start takes, and whether it then fails.
     pub(crate) start_time: Duration,
     pub(crate) fails_to_start: bool,
+    /// The units that run here, although flip has not started them.
+    pub(crate) outside: BTreeSet<String>,
     /// By item, what may run while the machine holds it.
     running: BTreeMap<String, Group>,
     hooks: BTreeMap<u64, GroupHook>,
@@ -75,6 +78,14 @@ impl Groups {
 
     pub(super) fn end_hooks(&mut self) {
         self.hooks.clear();
+    }
+
+    pub(super) fn copies_of(&self, item: &ModelItem) -> Vec<ResourceCopy> {
+        let units = resources_of(item).into_iter().flatten().map(unit_of).enumerate();
+        let running = units.filter(|(_, unit)| self.outside.contains(*unit));
+        running
+            .map(|(position, unit)| ResourceCopy { position, name: unit.to_owned(), is_exclusive: true })
+            .collect()
     }
 
     /// Notes that a `down` hook begins.
@@ -181,7 +192,12 @@ impl Fleet {
         group.resources.clone_from(&hook.wanted);
         for unit in hook.wanted[kept..].iter().map(unit_of) {
             self.note(Some(at), || format!("starts {unit} of {}", hook.item));
-            let rival = self.users_of(unit).into_iter().find(|user| *user != (at, &hook.item));
+            self.machines[at].services.groups.outside.remove(unit);
+
+            let outside = self.machines.iter().position(|it| it.services.groups.outside.contains(unit));
+            let mut users =
+                self.users_of(unit).into_iter().chain(outside.map(|other| (other, "an operator")));
+            let rival = users.find(|user| *user != (at, &hook.item));
             if let Some((other, item)) = rival {
                 let deed = format!(
                     "starts {unit} of {}, which {item} has on {}",

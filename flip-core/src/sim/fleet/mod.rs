@@ -69,7 +69,7 @@ use crate::base::event::{Event, Reason};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
-use crate::interface::{Alert, CommandFailure, Effect, HostFindings, NodeInput, StopReason};
+use crate::interface::{Alert, CommandFailure, Effect, HostFindings, NodeInput, ResourceCopy, StopReason};
 use crate::io::{CheckCall, CheckFault, HookAction, Neighbour};
 use crate::lifecycle::{ExchangeError, LifecycleInput};
 
@@ -224,6 +224,10 @@ enum RunEvent {
         is_cancelled: bool,
     },
     HandlerFailed(ItemId),
+    ResourcesProbed {
+        item: ItemId,
+        copies: Vec<ResourceCopy>,
+    },
     GroupStep {
         hook: u64,
         is_cancelled: bool,
@@ -335,6 +339,9 @@ impl Fleet {
                 self.on_hook_done(at, id, action, item, result)
             }
             RunEvent::Checked { call, result } => self.feed(at, NodeInput::Checked { id: call.id, result }),
+            RunEvent::ResourcesProbed { item, copies } => {
+                self.feed(at, NodeInput::ResourcesProbed { item, copies })
+            }
             RunEvent::Monitored { item, present } => self.feed(at, NodeInput::Monitored { item, present }),
             RunEvent::HostInspected { id, findings } => {
                 self.feed(at, NodeInput::HostInspected { id, findings })

@@ -115,6 +115,11 @@ impl Fleet {
                 let present = machine.services.observe(&config.item_at(item).name);
                 self.begin_work(at, HOOK_TIME, RunEvent::Monitored { item: id, present });
             }
+            Effect::ProbeResources { id, item } => {
+                let Some(config) = &self.machines[at].config else { return };
+                let copies = self.machines[at].services.groups.copies_of(config.item_at(item));
+                self.begin_work(at, HOOK_TIME, RunEvent::ResourcesProbed { item: id, copies });
+            }
             Effect::InspectHost { id, inspection } => {
                 let findings = self.machines[at].services.carry_out(&inspection);
                 self.begin_work(at, HOOK_TIME, RunEvent::HostInspected { id, findings });

@@ -14,9 +14,9 @@ use crate::interface::{HostFindings, HostInspection, HostProblem};
 pub(crate) struct Services {
     pub(crate) failing_checks: BTreeMap<CheckRef, CheckFailure>,
     /// The items whose service has ended since their last `alive` hook.
-    pub(in crate::sim) crashed: BTreeSet<String>,
+    pub(crate) crashed: BTreeSet<String>,
     /// True if a service ends right after its `alive` hook has succeeded.
-    pub(in crate::sim) crashes_after_start: bool,
+    pub(crate) crashes_after_start: bool,
     pub(in crate::sim) observe_fails: bool,
     /// How an item with a `stop_timeout` stops; none if that is as fast as any other hook.
     pub(crate) stop: Option<StopBehavior>,

@@ -117,6 +117,13 @@ impl ServicesRun {
         self.edit(at, edits);
     }
 
+    /// Adds a service that is one unit.
+    pub(super) fn add_service(&mut self, at: usize, unit: &str) {
+        self.names.push(unit.to_owned());
+        let value = json!({"name": unit, "group": [{"unit": unit}]});
+        self.edit(at, vec![json!({"set_item": {"system": SYSTEM, "value": value, "new": true}})]);
+    }
+
     pub(super) fn rename(&mut self, at: usize) {
         let Some(Service { name: former, group, .. }) = self.draw_service(at) else { return };
         let name = format!("new{}", self.names.len());

@@ -40,6 +40,8 @@ enum Task {
     MoveDisk,
     Rename,
     PowerCut,
+    /// Adds a service that is running on one or two machines.
+    AddRunning,
 }
 
 /// Since when each unit has not been served, and for how long it may be.
@@ -51,8 +53,8 @@ struct Outages {
 
 impl ServicesRun {
     pub(super) fn do_task(&mut self) {
-        use Task::{Drain, EditAll, MoveDisk, PowerCut, Rename, RollingRestart};
-        let tasks = [RollingRestart, Drain, EditAll, MoveDisk, Rename, PowerCut];
+        use Task::{AddRunning, Drain, EditAll, MoveDisk, PowerCut, Rename, RollingRestart};
+        let tasks = [RollingRestart, Drain, EditAll, MoveDisk, Rename, PowerCut, AddRunning];
         let task = *tasks.choose(&mut self.fleet.rng).expect("not empty");
         if self.fleet.has_failed() {
             return;
@@ -68,6 +70,7 @@ impl ServicesRun {
         self.fleet.note(Some(at), || format!("TASK {task:?}"));
         match task {
             RollingRestart => return self.restart_all(&mut outages),
+            AddRunning => return self.add_running(at, &mut outages),
             Drain => self.type_command(at, Command::Drain { server: name_of(at) }),
             EditAll => self.edit_all(at),
             MoveDisk => self.move_disk(at),
@@ -77,6 +80,29 @@ impl ServicesRun {
 
         let end = self.fleet.now + outages.limit + 2 * SECOND;
         self.measure_until(&mut outages, |run| run.fleet.now >= end);
+    }
+
+    /// The referee sees a second copy. With two at first, the operator stops one after a while.
+    fn add_running(&mut self, at: usize, outages: &mut Outages) {
+        let (unit, other) =
+            (format!("running{}", self.names.len()), self.fleet.rng.random_range(0..self.workers));
+        for machine in [at, other] {
+            self.fleet.machines[machine].services.groups.outside.insert(unit.clone());
+        }
+        self.add_service(at, &unit);
+
+        if other != at {
+            self.watch(20 * SECOND);
+            self.fleet.machines[other].services.groups.outside.remove(&unit);
+            // That is noticed by the next probe.
+            self.watch(3 * SECOND);
+        }
+        let end = self.fleet.now + outages.limit + 2 * SECOND;
+        self.measure_until(outages, |run| run.fleet.now >= end);
+
+        if !self.fleet.has_failed() && self.fleet.holders(&unit) != [at] {
+            self.fleet.fail("adoption", format!("{unit} has not begun on {}, where it ran", name_of(at)));
+        }
     }
 
     fn restart_all(&mut self, outages: &mut Outages) {

@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use flip_core::id::ItemRef;
 use flip_core::{HookAction, HookCall, Lifetime, PostCall, RefreshCall};
+use serde::de::DeserializeOwned;
 
 use self::table::SystemTable;
 use crate::process::external;
@@ -92,6 +93,16 @@ impl Systems {
     pub(crate) fn observe_item(&self, item: ItemRef) -> impl Future<Output = Option<bool>> + Send + use<> {
         let query = self.table.find(item).map(|(instance, item)| instance.observe_item(item));
         async move { query?.await }
+    }
+
+    /// Asks the script of a service; yields none if that has no answer.
+    pub(crate) fn ask_service<T: DeserializeOwned>(
+        &self,
+        item: ItemRef,
+        question: &'static str,
+    ) -> impl Future<Output = Option<T>> + Send + use<T> {
+        let answer = self.table.find(item).map(|(instance, item)| instance.ask_service(item, question));
+        async move { serde_json::from_value(answer?.await?).ok() }
     }
 
     /// Runs a `post` hook until it completes or `call.timeout` has passed. The future borrows

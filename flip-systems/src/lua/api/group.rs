@@ -30,6 +30,21 @@ pub(super) fn create_function(lua: &Lua, name: &str, context: Arc<ApiContext>) -
             with_group(context, |group| group.notes.insert(key, value));
             Ok(())
         }),
+        "group.get_all" => wrap(lua, context, |lua, context, key: String| {
+            let notes = context.shared.groups.notes_called(&key).into();
+            json::to_lua(lua, &notes, &context.meter).map_err(|error| error.to_string())
+        }),
+        "group.answer" => wrap(lua, context, |lua, context, (question, value): (String, Value)| {
+            let value = json::from_lua(lua, &value, &context.meter)?;
+            with_group(context, |group| group.answers.insert(question, value));
+            Ok(())
+        }),
+        "group.watch" => async_function(lua, context, |context, (unit, pid): (String, i32)| async move {
+            Ok(with_group(&context, |group| group.watches.watch(unit, pid)))
+        }),
+        "group.has_script" => {
+            wrap(lua, context, |_, context, name: String| Ok(context.shared.script(&name).is_some()))
+        }
         "group.list" => wrap(lua, context, |_, context, names: Vec<String>| {
             with_group(context, |group| group.set_resources(names));
             Ok(())

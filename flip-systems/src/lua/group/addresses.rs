@@ -19,7 +19,9 @@ use tokio::task::JoinSet;
 use crate::linux::clock;
 use crate::lua::{Engine, LuaSystem};
 use crate::system::via::ViaSystem;
-use crate::system::{Context, Drift, HookFuture, ObserveFuture, PresenceFuture, System, SystemAssignment};
+use crate::system::{
+    AnswerFuture, Context, Drift, HookFuture, ObserveFuture, PresenceFuture, System, SystemAssignment,
+};
 
 /// A lifetime that is no older than this is as good as that of a new hook.
 const LIFETIME_TTL: Duration = Duration::from_millis(20);
@@ -151,6 +153,10 @@ impl System for ServiceSystem {
                 (is_running, _) => Some(is_running),
             }
         })
+    }
+
+    fn ask_service(&self, item: usize, question: &'static str) -> AnswerFuture {
+        self.script.ask_service(item, question)
     }
 
     fn forget(&self, item: usize) {

@@ -2,6 +2,7 @@
 //! (`library/resource_group.lua`), which reaches it through `flip.group`.
 
 mod addresses;
+mod watch;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -40,10 +41,15 @@ pub(super) struct Group {
     pub(super) addresses: Option<Arc<ItemAddresses>>,
     /// The number of servers that run it; none unless it is replicated.
     pub(super) clone_count: Option<usize>,
+    /// The script's last answer to each question of the daemon.
+    pub(super) answers: Map<String, Value>,
+    pub(super) watches: watch::UnitWatches,
 }
 
 /// The note with the name of the resource from which the next `alive` restarts the group.
 const RESTART_NOTE: &str = "restart";
+/// The note that the others come from the guard's file, which may lack the last start.
+const SAVED_COPY_NOTE: &str = "is_saved_copy";
 
 impl Groups {
     pub(super) fn with<T>(&self, item: ItemId, change: impl FnOnce(&mut Group) -> T) -> T {
@@ -65,6 +71,12 @@ impl Groups {
 
     pub(super) fn notes(&self, item: ItemId) -> Map<String, Value> {
         lock(&self.0).get(&item).map(|group| group.notes.clone()).unwrap_or_default()
+    }
+
+    /// Returns the note with this key of each item that has one.
+    pub(super) fn notes_called(&self, key: &str) -> Vec<Value> {
+        let groups = lock(&self.0);
+        groups.values().filter_map(|group| group.notes.get(key)).filter(|it| !it.is_null()).cloned().collect()
     }
 
     /// Returns the resources of an item, in the order of their start.
@@ -91,6 +103,11 @@ impl Groups {
 }
 
 impl Group {
+    pub(super) fn restore_notes(&mut self, saved: &Map<String, Value>) {
+        self.notes.clone_from(saved);
+        self.notes.insert(SAVED_COPY_NOTE.to_owned(), true.into());
+    }
+
     /// Sets the list of resources. Those that stay keep their state and their failures.
     pub(super) fn set_resources(&mut self, names: Vec<String>) {
         let former = std::mem::take(&mut self.resources);

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flip_core::config::{Interface, Item, System};
+use flip_core::id::ItemId;
 use flip_runtime::os::lock;
 use serde_json::{Map, Value};
 
@@ -15,6 +16,9 @@ use super::hook_result;
 use crate::lua::call::EntryPoint;
 use crate::lua::engine::{Engine, ScriptCall, ScriptHook};
 use crate::system::SystemAssignment;
+
+/// Shorter than the time for which other servers wait for the result of a probe.
+const QUESTION_TIMEOUT: Duration = Duration::from_secs(55);
 
 /// Makes the calls of a system's scripts.
 pub(in crate::lua) struct ScriptCaller {
@@ -101,6 +105,28 @@ impl ScriptCaller {
 
     pub(in crate::lua) fn item_name(&self, item: usize) -> String {
         lock(&self.settings).items.get(item).map(|item| item.name.clone()).unwrap_or_default()
+    }
+
+    pub(super) fn item_id(&self, item: usize) -> ItemId {
+        ItemId::of(&self.system, &self.item_name(item))
+    }
+
+    /// Asks the script of a service by a call of `observe` whose reason is the question.
+    pub(super) async fn ask_service(&self, item: usize, question: &str) -> Option<Value> {
+        if !self.is_service {
+            return None;
+        }
+
+        let call = self.calls(ScriptHook::Observe, item, question, QUESTION_TIMEOUT).pop()?;
+        if let Err(error) = hook_result(self.engine.call_once(call, EntryPoint::Hook).await.report) {
+            tracing::warn!(
+                item = self.item_name(item),
+                error,
+                "cannot look at the resources of this service"
+            );
+            return None;
+        }
+        self.engine.groups().with(self.item_id(item), |group| group.answers.get(question).cloned())
     }
 
     pub(in crate::lua) fn needs_preflight(&self, item: usize) -> bool {

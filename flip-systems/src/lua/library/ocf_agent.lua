@@ -10,7 +10,7 @@ type Agent = { spec: Settings, root: string, provider: string, type: string, ins
 type Metadata = { timeouts: { [string]: number }, is_required: { [string]: boolean } }
 
 local SUCCESS, ERR_GENERIC, ERR_ARGS, ERR_UNIMPLEMENTED, ERR_INSTALLED, ERR_CONFIGURED = 0, 1, 2, 3, 5, 6
-local NOT_RUNNING, DEGRADED = 7, 190
+local NOT_RUNNING, PROMOTED, DEGRADED = 7, 8, 190
 local EXIT_CODES: { [number]: string } = {
   "error", "invalid parameter", "not implemented", "insufficient privileges", "not installed", "not configured",
   "not running", "promoted, but flip has no roles", "promoted and failed",
@@ -161,21 +161,25 @@ local function run(agent: Agent, action: string, interval: number?, limit: numbe
   return code, with_reason(outcome, lines)
 end
 
--- The key of the note that this daemon has started the resource.
-local function started_key(agent: Agent): string
-  return `ocf: started {agent.type} {agent.instance}`
+-- That is usual on a standby, where the service's disk is not mounted.
+local function cannot_run(code: number): boolean
+  return code == ERR_ARGS or code == ERR_INSTALLED or code == ERR_CONFIGURED
 end
 
-local function state(agent: Agent, is_probe: boolean): (string, string?)
+local function state(agent: Agent, is_probe: boolean, has_started: boolean): (string, string?)
   local code, why = run(agent, "monitor", if is_probe then 0 else MONITOR_INTERVAL)
   if code == SUCCESS or code == DEGRADED then
     return "running", nil
   end
+  return if code == NOT_RUNNING or (cannot_run(code) and not has_started) then "stopped" else "failed", why
+end
 
-  -- That is usual on a standby, where the service's disk is not mounted.
-  local cannot_run = code == ERR_ARGS or code == ERR_INSTALLED or code == ERR_CONFIGURED
-  local has_never_run = cannot_run and not daemon.get(started_key(agent))
-  return if code == NOT_RUNNING or has_never_run then "stopped" else "failed", why
+local function probe(agent: Agent): boolean?
+  local code = run(agent, "monitor", 0)
+  if code == NOT_RUNNING or cannot_run(code) then
+    return false
+  end
+  return if code == SUCCESS or code == DEGRADED or code == PROMOTED then true else nil
 end
 
 -- Raises an error if flip must not start the agent with these settings. Returns its metadata, which it reads anew.
@@ -196,8 +200,12 @@ local function check_supported(agent: Agent): Metadata
   return metadata
 end
 
-local function start(agent: Agent)
-  check_supported(agent)
+local function start(agent: Agent): string?
+  local is_supported, obstacle = pcall(check_supported, agent)
+  if not is_supported then
+    return tostring(obstacle)
+  end
+
   -- Agents keep their state there, and expect their manager to create it.
   agent.exec("mkdir", { "-p", "/run/resource-agents" })
 
@@ -205,16 +213,14 @@ local function start(agent: Agent)
   if code ~= SUCCESS then
     error(why, 0)
   end
-  daemon.set(started_key(agent), true)
+  return nil
 end
 
 local function stop(agent: Agent, timeout: number)
   local code, why = run(agent, "stop", nil, timeout)
-  -- An agent that could not start often cannot stop either, which must not keep the item from other servers.
-  if code ~= SUCCESS and (daemon.get(started_key(agent)) or state(agent, true) ~= "stopped") then
+  if code ~= SUCCESS then
     error(why, 0)
   end
-  daemon.set(started_key(agent), nil)
 end
 
 local function preflight(agent: Agent, lacks: string)
@@ -289,9 +295,13 @@ local function new(spec: Settings, context: any): any
   }
   return {
     is_address = table.find(ADDRESS_AGENTS, agent_type) ~= nil,
-    state = function(is_probe: boolean) return state(agent, is_probe) end,
-    start = function() start(agent) end,
+    -- Agents of different types may have the same `id`.
+    note_key = `ocf: started {agent.type} {agent.instance}`,
+    state = function(is_probe: boolean) return state(agent, is_probe, context.start_result() == "running") end,
+    probe = function() return probe(agent) end,
+    start = function() return start(agent) end,
     stop = function() resource_cgroup.stop(context, function(timeout: number) stop(agent, timeout) end) end,
+    end_leftovers = function() resource_cgroup.end_leftovers(context) end,
     preflight = function(lacks: string) preflight(agent, lacks) end,
   }
 end

@@ -10,10 +10,13 @@ local systemd_unit = require("@flip/systemd_unit")
 -- The daemon's part:
 --
 --   get(key), set(key, value)   notes that last until `down`, and that the guard gets after a crash of the daemon
+--   get_all(key)                that note of each item that has it
+--   answer(question, value)     the result of `observe` for a question of the daemon; see `QUESTIONS`
+--   watch(unit, pid)            asks "look" when this process exits; returns whether it has
 --   list(names)                 the resources for the status
 --   report(name, state, why)    the state of one of them; with a reason, it counts as a failure
 --   addresses(action)           "add", "remove" or "look" for the addresses of `services`
---   exec, call                  a program in the host's context, and a function of another script
+--   exec, call, has_script      a program in the host's context, and a function of another script
 --   duration(text)              a time as flip reads it, in milliseconds
 --   clone_count()               the number of servers of a replicated item
 local daemon = (flip :: any).group
@@ -24,26 +27,47 @@ type State = "running" | "pending" | "stopped" | "failed"
 type Lack = "nothing" | "addresses" | "anything"
 -- All that makes a resource. Its `id` follows from its position, unless it has its own.
 type Definition = { spec: Settings, id: string, name: string }
+-- The note of a resource, from the beginning of its start until its stop.
+type StartResult = "not executed" | "failed" | "running"
 -- The functions raise an error if they fail.
 type Resource = {
   definition: Definition,
+  -- Its place in `group`, from 0.
+  position: number?,
   is_address: boolean,
+  -- True if a copy on another server is a fault in any case.
+  is_exclusive: boolean?,
+  -- True if it gets the item's name, so that the same settings may mean something else in another item.
+  is_per_item: boolean?,
+  -- The key of its `StartResult`, if that is not its id.
+  note_key: string?,
   -- A probe is a question about a resource that need not be running.
   state: (is_probe: boolean) -> (State, string?),
-  start: () -> (),
+  -- Asks the host whether it runs; nil if that cannot be told.
+  probe: (() -> boolean?)?,
+  -- Returns the reason if nothing could be executed.
+  start: () -> string?,
   stop: () -> (),
+  -- Called after `stop`, and returns when no process of the resource is left.
+  end_leftovers: (() -> ())?,
+  -- Called if a probe on a standby has not found it.
+  on_absent: (() -> ())?,
+  -- Returns one of `SIGHTS`.
+  look: (() -> string)?,
   -- Called instead of `start` if the resource is running.
   confirm: (() -> ())?,
   preflight: ((lacks: Lack) -> ())?,
   announce: (() -> ())?,
 }
-type Group = { resources: { Resource }, new_resource: (Definition) -> Resource }
+type Group = { resources: { Resource }, new_resource: (Definition) -> Resource, is_services: boolean }
 
 -- The first of the keys of each kind selects it.
 local KINDS: { any } = { script_resource, ocf_agent, systemd_unit, command_resource, address_resource }
 -- These keys change without a restart. flip-core has the same list.
 local PASSIVE_KEYS = { "name", "timeouts" }
 local PENDING_POLL_INTERVAL = 250
+-- The answers to "look", from the least to the most urgent. `ServiceSight` of flip-core describes them.
+local SIGHTS = { "settled", "restarting", "pending", "crashed" }
 
 local function kind_of(spec: any): any
   for _, kind in KINDS do
@@ -106,12 +130,64 @@ local function change(resource: Resource, action: () -> (), during: string, afte
   end
 end
 
+local function start_result(resource: Resource): StartResult?
+  local note = daemon.get(resource.note_key or resource.definition.id)
+  -- That is the note of 0.1.4 for an agent.
+  return if note == true then "running" else note
+end
+
+local function set_start_result(resource: Resource, result: StartResult?)
+  daemon.set(resource.note_key or resource.definition.id, result)
+end
+
 local function start(resource: Resource)
-  change(resource, resource.start, "starting", "running")
+  change(resource, function()
+    local is_first_attempt = start_result(resource) == nil
+    -- A start that fails may leave something for `stop`.
+    set_start_result(resource, "failed")
+
+    local obstacle = resource.start()
+    if obstacle then
+      set_start_result(resource, if is_first_attempt then "not executed" else "failed")
+      error(obstacle, 0)
+    end
+    set_start_result(resource, "running")
+  end, "starting", "running")
+end
+
+-- Returns whether a resource runs; nil if it has no probe, or that fails.
+local function probe(resource: Resource): boolean?
+  local has_answered, runs = pcall(resource.probe or function(): boolean? return nil end)
+  return if has_answered then runs else nil
+end
+
+-- What cannot start often cannot stop either, which must not keep the item from other servers.
+local function has_never_started(resource: Resource): boolean
+  local result = start_result(resource)
+  -- The guard's copy of the notes may be older than the last start.
+  local are_notes_complete = daemon.get("definitions") ~= nil and not daemon.get("is_saved_copy")
+  if result == "running" then
+    return false
+  elseif result == "not executed" and are_notes_complete then
+    return true
+  end
+
+  local runs = probe(resource)
+  return if runs == nil then result == nil and are_notes_complete else not runs
 end
 
 local function stop(resource: Resource)
-  change(resource, resource.stop, "stopping", "stopped")
+  change(resource, function()
+    local has_stopped, why = pcall(resource.stop)
+    if not has_stopped and not has_never_started(resource) then
+      error(why, 0)
+    end
+
+    if resource.end_leftovers then
+      resource.end_leftovers()
+    end
+    set_start_result(resource, nil)
+  end, "stopping", "stopped")
 end
 
 local function state_of(resource: Resource, is_probe: boolean): (State, string?)
@@ -163,8 +239,18 @@ local function settled_state(resource: Resource, is_probe: boolean): State
   return state
 end
 
+-- Takes charge of a resource that is running.
+local function confirm(resource: Resource)
+  set_start_result(resource, "running")
+  if resource.confirm then
+    named(resource, resource.confirm, nil)
+  end
+  daemon.report(resource.definition.name, "running")
+end
+
 -- Starts the first resource that is new, is not running or is to be restarted, and restarts those after it.
 local function alive(group: Group)
+  local is_arrival = daemon.get("definitions") == nil
   stop_obsolete_resources(group)
   -- Another item may be waiting for those, and this one for that. The daemon calls `alive` again when all have stopped.
   if flip.reason == "removed" then
@@ -185,14 +271,14 @@ local function alive(group: Group)
   while first <= #resources do
     local resource = resources[first]
     state = if resource.definition.name == restart then "failed" else settled_state(resource, not is_repair)
-    if state ~= "running" then
+    if state == "stopped" and resource.is_address and is_arrival and group.is_services then
+      -- What follows may have run before flip knew of it, and goes on without a restart.
+      start(resource)
+    elseif state ~= "running" then
       break
+    else
+      confirm(resource)
     end
-
-    if resource.confirm then
-      named(resource, resource.confirm, nil)
-    end
-    daemon.report(resource.definition.name, "running")
     first += 1
   end
   if first > #resources then
@@ -204,8 +290,8 @@ local function alive(group: Group)
       stop(resources[at])
     end
   end
-  -- After a crash, `stop` removes pid files and the like.
-  if state == "failed" or is_repair then
+  -- After a crash or a failed start, `stop` removes pid files and the like.
+  if state == "failed" or is_repair or (group.is_services and start_result(resources[first])) then
     stop(resources[first])
   end
 
@@ -239,7 +325,58 @@ local function down(group: Group)
   daemon.set("restart", nil)
 end
 
+-- Returns whether flip runs a resource on this server. It may do so for another item, as during a rename.
+local function is_run_by_flip(resource: Resource): boolean
+  local all: { { Definition } } = if resource.is_per_item then { daemon.get("definitions") } else daemon.get_all("definitions")
+  for _, definitions in all do
+    for _, definition in definitions do
+      if is_equal(definition.spec, resource.definition.spec, PASSIVE_KEYS) then
+        return true
+      end
+    end
+  end
+  return false
+end
+
+-- Returns the resources that run here outside of flip.
+local function find_copies(group: Group): any
+  local copies = flip.json.array({})
+  for _, resource in group.resources do
+    local runs = not is_run_by_flip(resource) and probe(resource)
+    -- flip may have begun to start it during the probe.
+    if is_run_by_flip(resource) then
+      continue
+    end
+
+    if runs then
+      local name, is_exclusive = resource.definition.name, resource.is_exclusive == true
+      table.insert(copies, { position = resource.position, name = name, is_exclusive = is_exclusive })
+    elseif runs == false and resource.on_absent then
+      resource.on_absent()
+    end
+  end
+  return copies
+end
+
+-- Returns what systemd is doing with the units. That is quick, because it asks no other resource.
+local function look(group: Group): string
+  local worst = 1
+  for _, resource in group.resources do
+    worst = math.max(worst, resource.look and table.find(SIGHTS, resource.look()) or 1)
+  end
+  return SIGHTS[worst]
+end
+
+-- The daemon asks these by `observe`, with the question as the reason.
+local QUESTIONS: { [string]: (Group) -> any } = { probe = find_copies, precheck = find_copies, look = look }
+
 local function observe(group: Group): (boolean, string?)
+  local question = QUESTIONS[flip.reason]
+  if question then
+    daemon.answer(flip.reason, question(group))
+    return true, nil
+  end
+
   -- After a crash of the daemon, any trace of the item calls for `down`.
   if flip.reason == "adopted" then
     for _, resource in possible_resources(group) do
@@ -282,9 +419,9 @@ local function announce(group: Group)
   end
 end
 
--- Returns the definitions of an item's resources. No two have the same name.
-local function definitions_of(item: string, specs: { any }, config: Settings, is_services: boolean): { Definition }
-  local definitions: { Definition } = {}
+-- Returns the definitions of an item's resources, by their places in `specs`. No two have the same name.
+local function definitions_of(item: string, specs: { any }, config: Settings, is_services: boolean): { [number]: Definition }
+  local definitions: { [number]: Definition } = {}
   local is_taken: { [string]: boolean } = {}
   local follows_address = false
   for at, spec in specs do
@@ -304,8 +441,7 @@ local function definitions_of(item: string, specs: { any }, config: Settings, is
     if spec then
       name = if is_taken[name] then `{name}-{at}` else name
       is_taken[name] = true
-      local definition: Definition = { spec = spec, id = spec.id or `{item}-{at}`, name = name }
-      table.insert(definitions, definition)
+      definitions[at] = { spec = spec, id = spec.id or `{item}-{at}`, name = name }
     end
   end
   return definitions
@@ -334,17 +470,23 @@ local function script(keys: { string }, single: (name: string, config: Settings)
 
     local function new_resource(definition: Definition): Resource
       local exec = if is_services then daemon.exec else flip.exec
-      local context = { id = tostring(definition.id), is_services = is_services, exec = exec, config = config }
+      local context: any = { id = tostring(definition.id), is_services = is_services, exec = exec, config = config }
       local resource = kind_of(definition.spec).new(definition.spec, context)
       resource.definition = definition
+      context.start_result = function() return start_result(resource) end
       return resource
     end
 
+    local definitions = definitions_of(item, specs, config, is_services)
     local resources = {}
-    for at, definition in definitions_of(item, specs, config, is_services) do
-      resources[at] = new_resource(definition)
+    for at = 1, #specs do
+      if definitions[at] then
+        local resource = new_resource(definitions[at])
+        resource.position = at - 1
+        table.insert(resources, resource)
+      end
     end
-    return { resources = resources, new_resource = new_resource }
+    return { resources = resources, new_resource = new_resource, is_services = is_services }
   end
 
   local function hook(action: (Group) -> ...any): Hook

@@ -26,23 +26,25 @@ local function new(spec: Settings, context: any): any
 
   return {
     is_address = false,
+    is_per_item = true,
     state = function(is_probe: boolean): (string, string?)
+      local result = context.start_result()
+      local if_not_running = if result then "failed" else "stopped"
       local is_here, why = call("observe", if is_probe then "adopted" else "drift")
       if is_here == nil then
-        return daemon.get(context.id) or "stopped", "it was not started"
+        return if result == "running" then result else if_not_running, "it was not started"
       end
-      return if is_here then "running" elseif daemon.get(context.id) then "failed" else "stopped", why
+      return if is_here then "running" else if_not_running, why
     end,
-    start = function()
-      -- A start that fails may leave something for `down`.
-      daemon.set(context.id, "failed")
+    probe = function(): boolean? return (call("observe", "adopted")) end,
+    start = function(): string?
+      if not daemon.has_script(spec.script) then
+        return "there is no such script"
+      end
       must_call("alive")
-      daemon.set(context.id, "running")
+      return nil
     end,
-    stop = function()
-      must_call("down")
-      daemon.set(context.id, nil)
-    end,
+    stop = function() must_call("down") end,
     preflight = function() must_call("preflight") end,
   }
 end

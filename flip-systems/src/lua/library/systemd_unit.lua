@@ -1,62 +1,33 @@
 -- A unit of systemd as a resource of `resource_group`.
 
 local GRACE_SHARE = require("@flip/resource_cgroup").GRACE_SHARE
+local systemctl = require("@flip/systemctl")
+local unit_preflight = require("@flip/unit_preflight")
+
+local daemon = (flip :: any).group
+local show, has_job = systemctl.show, systemctl.has_job
 
 -- With `Restart=`, a unit that keeps crashing is mostly active. It has failed after this many restarts between two
 -- calls of `observe`.
 local MAX_RESTARTS = 3
+local EXIT_POLL_INTERVAL = 50
+-- How often a look waits for systemd to notice the exit of a main process.
+local MAX_EXIT_POLLS = 10
+local LEFTOVER_POLL_INTERVAL = 250
+-- The wait for leftovers ends a little before the hook, whose own timeout would not name them.
+local LAST_WAIT_SHARE = 0.95
 
-local PROPERTIES = "--property=Id,LoadState,ActiveState,SubState,Result,Job,NRestarts,UnitFileState,ControlPID,Before,"
-  .. "Type,ExecStart,ExecStop,ControlGroup,ConsistsOf,Wants"
--- The targets that a boot reaches.
-local BOOT_TARGETS = { "default.target", "graphical.target", "multi-user.target" }
--- Where the hierarchy of systemd is, with cgroups of version 2, mixed, or of version 1.
-local CGROUP_ROOTS = { "/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd" }
-
-local function systemctl(unit: string, words: { string }, timeout: number?): (boolean, string)
-  local arguments = { "--no-ask-password", table.unpack(words) }
-  table.insert(arguments, "--")
-  table.insert(arguments, unit)
-
-  local code, stdout, stderr = flip.exec("systemctl", arguments, { timeout = timeout })
-  return code == 0, if code == 0 then stdout else string.match(stderr, "[^\n]+") or `systemctl exited with {code}`
-end
-
-local function show(unit: string): { [string]: string }
-  local ok, output = systemctl(unit, { "show", PROPERTIES })
-  if not ok then
-    error(output, 0)
-  end
-
-  local properties: Settings = {}
-  for name, value in string.gmatch(output, "(%w+)=([^\n]*)") do
-    -- Each command of `ExecStop=` has a line.
-    properties[name :: string] = (properties[name :: string] or "") .. value
-  end
-  return properties
+local function marker_of(id: string): string
+  return `/run/systemd/system/{id}.d/held-by-flip`
 end
 
 -- The daemon gives each unit a drop-in that lets it start only while this file exists (flip-bin's `drop_ins`). A unit
 -- that has no drop-in has no such folder either, so a failure means nothing.
 local function set_held(properties: { [string]: string }, is_held: boolean)
-  local path = `/run/systemd/system/{properties.Id}.d/held-by-flip`
+  local path = marker_of(properties.Id)
   if pcall(flip.read, path) ~= is_held then
     flip.exec(if is_held then "touch" else "rm", { "--", path })
   end
-end
-
-local function has_job(properties: { [string]: string }): boolean
-  return (tonumber(properties.Job) or 0) > 0
-end
-
-local function has_processes(properties: { [string]: string }): boolean
-  for _, root in if (properties.ControlGroup or "") == "" then {} else CGROUP_ROOTS do
-    local is_readable, processes = pcall(flip.read, `{root}{properties.ControlGroup}/cgroup.procs`)
-    if is_readable and processes ~= "" then
-      return true
-    end
-  end
-  return false
 end
 
 -- Returns why a unit that systemd has stopped may still run; nil if it does not. `systemctl stop` succeeds even if
@@ -73,7 +44,7 @@ local function failed_stop(unit: string, properties: { [string]: string }): stri
     -- What such a unit starts is outside of its cgroup, such as a container.
     return `ExecStop has failed; stop what it has started, and run systemctl reset-failed {unit}`
   end
-  return if has_processes(properties) then "ExecStop has failed, and processes remain" else nil
+  return if systemctl.has_processes(properties) then "ExecStop has failed, and processes remain" else nil
 end
 
 -- Returns whether a unit has had a job for longer than the system's `timeout`.
@@ -93,7 +64,61 @@ local function keeps_restarting(unit: string, properties: { [string]: string }):
   return false
 end
 
-local function state(unit: string, is_probe: boolean): (string, string?)
+-- Returns the services that a socket starts, except for those that are resources themselves.
+local function services_of_socket(unit: string, properties: { [string]: string }): { string }
+  local services = {}
+  for _, service in systemctl.units_in(if string.find(unit, "%.socket$") then properties.Triggers else nil) do
+    if not pcall(flip.read, marker_of(service)) then
+      table.insert(services, service)
+    end
+  end
+  return services
+end
+
+local function is_down(properties: { [string]: string }): boolean
+  return properties.ActiveState == "inactive" or properties.ActiveState == "failed"
+end
+
+-- Returns whether anything of a unit runs, whatever systemd calls its state.
+local function is_running(unit: string, properties: { [string]: string }): boolean
+  for _, service in services_of_socket(unit, properties) do
+    if is_running(service, show(service)) then
+      return true
+    end
+  end
+  return not is_down(properties) or systemctl.has_leftovers(properties)
+end
+
+-- Lets the daemon watch the main process, and returns whether that has exited already.
+local function watch(unit: string, properties: { [string]: string }): boolean
+  flip.item_state.set(`invocation of {unit}`, properties.InvocationID)
+  return daemon.watch(unit, tonumber(properties.MainPID) or 0)
+end
+
+-- Returns one of the `SIGHTS` of `resource_group`.
+local function look(unit: string): string
+  local invocation = flip.item_state.get(`invocation of {unit}`)
+  local properties = show(unit)
+  for _ = 1, MAX_EXIT_POLLS do
+    if properties.ActiveState ~= "active" or not watch(unit, properties) then
+      break
+    end
+    flip.sleep(EXIT_POLL_INTERVAL)
+    properties = show(unit)
+  end
+
+  local active = properties.ActiveState
+  if has_job(properties) then
+    return "pending"
+  elseif is_down(properties) then
+    return if active == "failed" then "crashed" else "settled"
+  end
+  local is_between_runs = active == "activating" or active == "deactivating"
+  return if is_between_runs or properties.InvocationID ~= invocation then "restarting" else "settled"
+end
+
+-- Only the system `services` looks beyond the state that systemd gives a unit.
+local function state(unit: string, is_probe: boolean, is_services: boolean): (string, string?)
   local properties = show(unit)
   local active = properties.ActiveState
   local why = `{unit} is {active} ({properties.SubState}, result: {properties.Result}); see journalctl -u {unit}`
@@ -107,25 +132,32 @@ local function state(unit: string, is_probe: boolean): (string, string?)
   end
   flip.item_state.set(`job of {unit}`, nil)
 
-  if active == "inactive" or active == "failed" then
-    return if failed_stop(unit, properties) then "failed" else "stopped", why
+  if is_down(properties) then
+    local may_run = failed_stop(unit, properties) or (is_services and is_running(unit, properties))
+    return if may_run then "failed" else "stopped", why
+  elseif active == "activating" or active == "deactivating" then
+    return "failed", why
   end
-  return if active == "activating" or active == "deactivating" then "failed" else "running", why
+
+  if is_services then
+    watch(unit, properties)
+  end
+  return "running", why
 end
 
-local function start(unit: string)
+local function start(unit: string, is_services: boolean)
   set_held(show(unit), true)
   -- Otherwise systemd's limit for starts could refuse this one. It also resets `NRestarts`.
-  systemctl(unit, { "reset-failed" })
+  systemctl.run(unit, { "reset-failed" })
   flip.item_state.set(`restarts of {unit}`, 0)
 
-  local ok, why = systemctl(unit, { "start" })
+  local ok, why = systemctl.run(unit, { "start" })
   if not ok then
-    error(why, 0)
+    error(systemctl.with_mount_error(unit, why), 0)
   end
 
   -- A start also succeeds if a condition of the unit is not met, or if its program has already ended.
-  local found, description = state(unit, true)
+  local found, description = state(unit, true, is_services)
   if found ~= "running" and found ~= "pending" then
     error(description, 0)
   end
@@ -137,7 +169,7 @@ local function kill(unit: string)
 
   -- `ExecStop=` goes on, because it may stop something outside of the unit, such as a container.
   local whom = if (tonumber(properties.ControlPID) or 0) > 0 then "main" else "all"
-  systemctl(unit, { "kill", "--signal=KILL", `--kill-who={whom}` })
+  systemctl.run(unit, { "kill", "--signal=KILL", `--kill-who={whom}` })
 end
 
 -- Returns whether systemd would stop a unit only after flip's own unit, which is stopping.
@@ -150,101 +182,96 @@ local function waits_for_flip(properties: { [string]: string }): boolean
   return has_job(show(own_unit))
 end
 
-local function stop(unit: string)
+-- Returns whether a stopped unit has no processes left, within this share of the hook's time.
+local function await_exit(unit: string, share: number): boolean
+  local reserve = flip.time_left() * (1 - share)
+  while systemctl.has_leftovers(show(unit)) do
+    if flip.time_left() <= reserve + LEFTOVER_POLL_INTERVAL then
+      return false
+    end
+    flip.sleep(LEFTOVER_POLL_INTERVAL)
+  end
+  return true
+end
+
+-- systemd gives up on processes that outlast `TimeoutStopSec=`, if it must not kill them or cannot.
+local function end_leftovers(unit: string, properties: { [string]: string })
+  if not systemctl.has_leftovers(properties) then
+    return
+  end
+  flip.log.warn(`{unit} is stopped, but its processes have not exited: waiting for them`)
+
+  local wants_no_kill = properties.SendSIGKILL == "no" or systemctl.keeps_survivors(properties)
+  if not wants_no_kill then
+    systemctl.run(unit, { "kill", "--signal=KILL" })
+  elseif flip.reason == "lease_lost" and not await_exit(unit, GRACE_SHARE) then
+    kill(unit)
+  end
+
+  if not await_exit(unit, LAST_WAIT_SHARE) then
+    error(`{unit} is stopped, but its processes have not exited; see systemctl status {unit}`, 0)
+  end
+end
+
+local function stop(unit: string, is_services: boolean)
   local properties = show(unit)
   set_held(properties, false)
+  daemon.watch(unit, 0)
 
   local is_queued = has_job(properties)
   if not is_queued and waits_for_flip(properties) then
     -- This also stops the units that depend on it, which the next command would leave running.
-    is_queued = systemctl(unit, { "stop", "--no-block" })
+    is_queued = systemctl.run(unit, { "stop", "--no-block" })
   end
 
   -- A queued stop, as at a shutdown, may be ordered after that of flip, which waits for this hook.
   local words = if is_queued then { "stop", "--job-mode=ignore-dependencies" } else { "stop" }
 
   -- Only a timeout raises an error.
-  if flip.reason == "lease_lost" and not pcall(systemctl, unit, words, flip.time_left() * GRACE_SHARE) then
+  if flip.reason == "lease_lost" and not pcall(systemctl.run, unit, words, flip.time_left() * GRACE_SHARE) then
     kill(unit)
   end
 
-  local ok, why = systemctl(unit, words)
-  local left_running = failed_stop(unit, show(unit))
-  if left_running or (not ok and state(unit, true) ~= "stopped") then
-    error(left_running or why, 0)
-  end
-end
-
--- Returns what to do about a unit that a boot would start; nil if none would.
-local function remedy_for_boot(unit: string, properties: { [string]: string }): string?
-  if properties.UnitFileState == "enabled" then
-    return `run systemctl disable {unit}`
-  end
-
-  -- The unit itself comes first, and then those that pull it in.
-  local _, tree = systemctl(unit, { "list-dependencies", "--reverse", "--all", "--plain", "--full", "--no-pager" })
-  local names = {}
-  for name in string.gmatch(tree, "(%S+)\n") do
-    table.insert(names, name :: string)
-  end
-
-  for _, target in BOOT_TARGETS do
-    if table.find(names, target) then
-      local is_from_fstab = string.find(unit, "%.mount$") and properties.UnitFileState == "generated"
-      return if is_from_fstab and string.find(names[2], "%-fs%.target$")
-        then "give it noauto in /etc/fstab"
-        else `{names[2]} pulls it in: disable that`
+  local ok, why = systemctl.run(unit, words)
+  properties = show(unit)
+  if is_services and is_down(properties) then
+    end_leftovers(unit, properties)
+    for _, service in services_of_socket(unit, properties) do
+      stop(service, is_services)
     end
   end
-  return nil
-end
 
--- Returns the units for which a unit only stands, as Debian's `postgresql` does; nil if it runs something itself.
--- `systemctl stop` does not wait for those, and their failure does not show.
-local function real_units(unit: string, properties: { [string]: string }): string?
-  local parts = properties.ConsistsOf or ""
-  if string.find(unit, "%.target$") then
-    return if parts ~= "" then parts else properties.Wants or ""
-  end
-  local does_nothing = properties.Type == "oneshot" and string.find(properties.ExecStart or "", "path=%S*/true ;")
-  return if does_nothing and parts ~= "" then parts else nil
-end
-
-local function preflight(unit: string)
-  local properties = show(unit)
-  if properties.LoadState ~= "loaded" then
-    error(`systemd cannot load {unit}: {properties.LoadState}`, 0)
-  end
-
-  local parts = real_units(unit, properties)
-  if parts then
-    error(`{unit} only stands for other units; name those instead: {parts}`, 0)
-  end
-  local remedy = remedy_for_boot(unit, properties)
-  if remedy then
-    error(`{unit} would start at boot without flip; {remedy}`, 0)
-  end
-
-  local _, user = flip.exec("id", { "-u" })
-  if tonumber(user) ~= 0 then
-    error('only root may start units; set "context": "host"', 0)
+  local left_running = failed_stop(unit, properties)
+  if left_running or (not ok and state(unit, true, is_services) ~= "stopped") then
+    error(left_running or systemctl.with_mount_error(unit, why), 0)
   end
 end
 
-local function new(spec: Settings): any
+local function new(spec: Settings, context: any): any
   local unit = spec.unit
   -- A pattern would stop all units that match it.
   if type(unit) ~= "string" or not string.match(unit, "^[%w:_.@\\-]+$") then
     error("`unit` must be the name of one unit, such as nginx or srv-db.mount", 0)
   end
 
+  local is_services = context.is_services
+  local probed = {}
   return {
     is_address = false,
-    state = function(is_probe: boolean) return state(unit, is_probe) end,
-    start = function() start(unit) end,
-    stop = function() stop(unit) end,
+    -- A network file system may be meant to be mounted everywhere.
+    is_exclusive = not string.find(unit, "%.mount$") and not string.find(unit, "%.automount$"),
+    state = function(is_probe: boolean) return state(unit, is_probe, is_services) end,
+    probe = function(): boolean
+      probed = show(unit)
+      return is_running(unit, probed) or failed_stop(unit, probed) ~= nil
+    end,
+    -- A unit that was running when it got its drop-in has got the marker too.
+    on_absent = function() set_held(probed, false) end,
+    look = function() return look(unit) end,
+    start = function() start(unit, is_services) end,
+    stop = function() stop(unit, is_services) end,
     confirm = function() set_held(show(unit), true) end,
-    preflight = function() preflight(unit) end,
+    preflight = function() unit_preflight.preflight(unit) end,
   }
 end
 

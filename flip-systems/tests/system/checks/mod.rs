@@ -41,8 +41,15 @@ fn config(kind: CheckKind) -> Arc<Config> {
         priority: 1,
         retired: false,
     };
-    let checks =
-        vec![Check { kind, interval: ms(1000), timeout: ms(1000), rise: 1, fall: 3, passes_on: None }];
+    let checks = vec![Check {
+        kind,
+        interval: ms(1000),
+        timeout: ms(1000),
+        rise: 1,
+        fall: 3,
+        passes_on: None,
+        start_period: None,
+    }];
     let system = System { checks, ..System::plain("sys", "memory_up", Vec::new()) };
     Arc::new(Config::plain(vec![server], vec![system]))
 }

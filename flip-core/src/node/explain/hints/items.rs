@@ -129,6 +129,30 @@ impl Observer<'_> {
         hints.take(MAX_UNHELD_HINTS)
     }
 
+    /// Returns a hint for each service that stays on its last server with the resources that work.
+    pub(super) fn last_server_hints(&self) -> impl Iterator<Item = OperatorHint> {
+        let cx = &self.base.cx;
+        let services = cx.config.systems.iter().enumerate().filter(|(_, system)| system.keeps_what_works());
+        let items =
+            services.flat_map(|(system, it)| (0..it.items.len()).map(move |item| ItemRef { system, item }));
+
+        let hints = items.filter_map(|at| {
+            let server = *self.items.assignment.holders(at).first()?;
+            let is_starting = self.items.table.state_on(self.base, server, at) == ItemState::Acquiring;
+            if !is_starting || self.fault_on(server, at) != Some(FaultKind::Missing) {
+                return None;
+            }
+
+            let (name, server) = (&cx.config.item_at(at).name, cx.server_name(server));
+            let problem = format!(
+                "{name} has no other server left, so {server} keeps what has started, and retries the rest"
+            );
+            let is_fixed = StepPrecondition::Wish("once you have fixed the cause".to_owned());
+            Some(OperatorHint::new(problem).run(is_fixed, Command::Retry { item: name.clone() }))
+        });
+        hints.take(MAX_UNHELD_HINTS)
+    }
+
     /// Returns whether a server that answers has an item.
     pub(crate) fn is_active_on_reachable_server(&self, at: ItemRef) -> bool {
         let LowerLayers { cx, members, .. } = self.base;

@@ -115,12 +115,18 @@ impl EligibilitySource for NodeEligibilitySource<'_> {
         is_blocked_by_copy || self.base.gossip.unclean_on(&self.base.cx, id).is_some()
     }
 
+    fn server_with_sole_copy(&self, at: ItemRef) -> Option<usize> {
+        let may_have_copy = self.base.cx.config.systems[at.system].probes_before_start();
+        may_have_copy.then(|| self.items.server_with_sole_copy(self.base, at)).flatten()
+    }
+
     fn troubled_items(&self, system: usize) -> Option<Vec<usize>> {
         let LowerLayers { cx, gossip, .. } = self.base;
         let ids =
             gossip.facts.failing_items().chain(gossip.unclean_items()).chain(self.external_owners.items());
         Some(
             ids.filter_map(|id| cx.find_item(id))
+                .chain(self.items.copies.all(self.base).map(|(at, ..)| at))
                 .filter(|at| at.system == system)
                 .map(|at| at.item)
                 .collect(),

@@ -51,7 +51,7 @@ use crate::placement::fitness_report::{FitnessReport, ItemFitness};
 /// All that this node knows of its own fitness. It answers for the other servers too.
 #[derive(Default)]
 pub(crate) struct FitnessTracker {
-    checks: HealthChecks,
+    pub(crate) checks: HealthChecks,
     /// How many servers were seen to pass each item's checks at once.
     passes: PassHistory,
     links: LinkFaults,

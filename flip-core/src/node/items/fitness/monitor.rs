@@ -11,6 +11,10 @@
 //! services. So an early call of another script starts no repair until the item has been found
 //! once.
 //!
+//! The driver watches the units of `services`, and the call comes at once if one crashes. That saves
+//! the wait for the interval, but does not move the service any sooner: it is repaired for as much
+//! longer as its repairs have come early.
+//!
 //! An item that was missing counts as not served until `observe` finds it again. An error of
 //! `observe` stops nothing, but `fall` errors in a row are a fault that the status reports.
 //! `flip item pause` and `flip freeze --checks` pause the calls, and with them the repairs.
@@ -28,6 +32,7 @@ use crate::base::id::{ItemId, ItemRef};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::SystemKind;
+use crate::interface::ServiceSight;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -63,6 +68,27 @@ impl Items {
         }
     }
 
+    /// Handles a look at the units of a service.
+    pub(crate) fn on_service_seen(&mut self, base: &LowerLayers, id: ItemId, sight: ServiceSight) {
+        let Some(at) = base.cx.find_item(id).filter(|at| self.table.local_state(*at) == ItemState::Active)
+        else {
+            return;
+        };
+
+        // Otherwise a crash loop that systemd keeps going would never fail a check.
+        let has_worked = !self.fitness.checks.awaits_first_pass(&self.table, at);
+        let monitor = &mut self.table.item_mut(at).monitor;
+        match sight {
+            ServiceSight::Pending => monitor.restarted_at = base.cx.now,
+            ServiceSight::Restarting if has_worked => monitor.restarted_at = base.cx.now,
+            ServiceSight::Restarting | ServiceSight::Settled => {}
+            ServiceSight::Crashed => {
+                monitor.has_crashed = true;
+                self.table.schedule(at);
+            }
+        }
+    }
+
     /// Records whether another server may have asked the provider for an item. That is so if
     /// another server is acquiring the item, or if the item is active here but assigned elsewhere.
     /// The mark is dropped if the item has ended up on another server instead of here.
@@ -82,7 +108,7 @@ impl Items {
     /// `fall` allows, this server gives the item up, so that another one can take it.
     pub(crate) fn on_observe_result(
         &mut self,
-        base: &LowerLayers,
+        base: &mut LowerLayers,
         at: ItemRef,
         present: Option<bool>,
         now: Time,
@@ -102,7 +128,8 @@ impl Items {
         // item.
         let item = self.table.item_mut(at);
         let is_outdated = item.hooks.alive_started_at.is_some_and(|alive| alive > started_at);
-        if !needs_repair || !is_sole_holder || is_outdated || base.cx.config.is_paused(at) {
+        let awaits_repair = item.holding.missing && item.hooks.not_before.is_some();
+        if !needs_repair || awaits_repair || !is_sole_holder || is_outdated || base.cx.config.is_paused(at) {
             return;
         }
 
@@ -114,18 +141,29 @@ impl Items {
             return;
         }
 
+        self.repair_or_give_up(base, at, now);
+    }
+
+    /// Decides on an item that `observe` has missed. Its next step acts on the flags that are set here.
+    fn repair_or_give_up(&mut self, base: &mut LowerLayers, at: ItemRef, now: Time) {
         // `drift` counts how often something other than flip has changed the item. The changes are
-        // "in a row" while less than `DRIFT_WINDOW` lies between them. The item's next step acts on
-        // the flags that are set here.
-        let repairs = item.drift.count;
+        // "in a row" while less than `DRIFT_WINDOW` lies between them.
+        let item = self.table.item_mut(at);
+        let repairs = if now.since(item.drift.last_at) < limits::DRIFT_WINDOW { item.drift.count } else { 0 };
         let fall = base.cx.config.systems[at.system].hooks.fall;
-        if repairs >= fall && now.since(item.drift.last_at) < limits::DRIFT_WINDOW {
+        if item.monitor.may_repair(repairs, fall, now) {
+            item.holding.missing = true;
+        } else if self.is_last_server(base, at) {
+            self.table.item_mut(at).holding.missing = true;
+            // A longer pause would end the row.
+            let pause = self.retry_backoff(base, repairs).min(limits::DRIFT_WINDOW / 2);
+            self.stay_as_last_server(base, at, pause);
+        } else {
+            let item = self.table.item_mut(at);
             item.hooks.error =
                 Some(format!("`observe` does not find it, although it was started {repairs} more times"));
             item.hooks.giving_up = true;
             item.drift.count = 0;
-        } else {
-            item.holding.missing = true;
         }
     }
 
@@ -152,7 +190,7 @@ impl ItemTable {
             return Some(FaultKind::Missing);
         }
         if item.state != ItemState::Active {
-            return None;
+            return self.is_started_in_part(base, at).then_some(FaultKind::Missing);
         }
 
         let fall = base.cx.config.systems[at.system].hooks.fall;

@@ -16,6 +16,7 @@
 //! `Unclean` item may still be on this host, so no other server may take it.
 
 pub(super) mod down_limit;
+mod last_server;
 mod observed;
 mod post;
 mod restart;
@@ -90,6 +91,10 @@ impl Items {
                     || base.leases.awaits_clearance(&base.cx, at)),
             "R16: only a definition that the voters have cleared is started"
         );
+
+        if action == HookAction::Alive && why != Reason::Removed {
+            self.copies.on_started(base.cx.item_id(at));
+        }
 
         // The lifetime is the time after which the kernel removes the item's address by itself.
         let lifetime = match action {
@@ -248,6 +253,9 @@ impl Items {
                 self.enter_unclean(base, at);
                 self.table.item_mut(at).hooks.giving_up = giving_up;
                 self.delay_next_hook(base, at, retry_in);
+            }
+            HookAction::Alive if failures >= fall && self.is_last_server(base, at) => {
+                self.stay_as_last_server(base, at, retry_in);
             }
             HookAction::Alive if failures >= fall && base.members.leaving.is_none() => {
                 // The `down` hook undoes what the `alive` hook left half done, before another

@@ -78,6 +78,7 @@ impl Items {
             // The config says to leave alone what is found at the start.
             (ItemState::Standby, true)
                 if is_starting && !base.cx.config.systems[at.system].hooks.remove_on_start => {}
+            (ItemState::Standby, true) if self.copies.defers_leftover(base.cx.item_id(at)) => {}
             (ItemState::Standby, true) if is_starting && may_adopt && !base.needs_lease(at) => {
                 // An earlier generation of this daemon left it. It stays until its holder is known.
                 self.set_state(base, at, ItemState::Active, Reason::Adopted);

@@ -52,6 +52,10 @@ impl Items {
         for at in redefined.iter().filter_map(|id| base.cx.find_item(*id)) {
             let has_to_wait = base.leases.claims_ended_definition(&base.cx, at)
                 || self.former.awaited_by(base.cx.item_id(at)).is_some();
+            // The edit may be the remedy for a resource that keeps failing.
+            let hooks = &mut self.table.item_mut(at).hooks;
+            hooks.failures = 0;
+            hooks.not_before = None;
             self.schedule_restart(at, if has_to_wait { Restart::StopObsolete } else { Restart::InPlace });
         }
         self.lift_bans_of_changed_items(base);
@@ -115,6 +119,11 @@ impl Items {
     pub(super) fn begin_restart(&mut self, base: &mut LowerLayers, at: ItemRef, restart: Restart) {
         if !base.leases.lease_allows_acquiring(&base.cx, &base.members, at, base.cx.now) {
             return base.retry_step_later(at);
+        }
+
+        // The service goes on as it is, instead of stopping for a start that has to wait.
+        if self.copy_blocker(base, at, base.cx.now).is_some() {
+            return self.wait_for_probes(base, at);
         }
 
         // A changed address is missing, which is no drift.

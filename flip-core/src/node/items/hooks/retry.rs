@@ -100,6 +100,7 @@ impl Items {
             let item = self.table.item_mut(at);
             item.hooks.failures = 0;
             item.hooks.give_up_count = 0;
+            item.drift.count = 0;
             item.hooks.not_before = None;
             item.announcement.not_before = None;
             self.table.schedule(at);

@@ -4,6 +4,7 @@
 mod address_refresh;
 mod announce;
 mod announce_reports;
+pub(crate) mod copies;
 pub(crate) mod host_items;
 mod own_address;
 

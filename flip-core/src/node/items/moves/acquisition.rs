@@ -21,6 +21,7 @@ use crate::config::SystemKind;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::host::copies::CopyBlocker;
 use crate::node::items::moves::holder_probe::ProbeDecision;
 use crate::node::membership::cases::OPPOSING_BALLOT_WINDOWS;
 use crate::rules::view::Liveness;
@@ -55,6 +56,8 @@ pub(crate) enum AcquireBlocker {
     FormerLease(usize),
     /// Another item may still run as it was defined before an edit (R16).
     FormerDefinition,
+    /// A resource that is new to the config runs on another server, or may.
+    Copy(CopyBlocker),
     /// Another host may answer ARP or NDP probes for the item.
     Probe(ProbeDecision),
     /// The item is about to get its first home.
@@ -89,6 +92,9 @@ impl Items {
         }
 
         // A retry may be the first start of a new definition.
+        if let Some(blocker) = self.copy_blocker(base, at, now) {
+            return Some(AcquireBlocker::Copy(blocker));
+        }
         if self.former.awaited_by(base.cx.item_id(at)).is_some() || base.leases.awaits_clearance(&base.cx, at)
         {
             return Some(AcquireBlocker::FormerDefinition);
@@ -273,6 +279,15 @@ impl Items {
                     base.members.probe_config(&mut base.cx, server);
                 }
                 base.retry_step_later(at);
+            }
+            AcquireBlocker::Copy(blocker) => {
+                // The server with the copy may need the lease.
+                if matches!(blocker, CopyBlocker::RunsOn(_))
+                    && self.table.local_state(at) == ItemState::Standby
+                {
+                    self.cancel_acquisition(base, at);
+                }
+                self.wait_for_probes(base, at);
             }
             AcquireBlocker::Probe(step) => self.run_holder_probe(base, at, step),
             AcquireBlocker::FirstHome { deadline } => {

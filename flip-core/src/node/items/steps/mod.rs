@@ -131,7 +131,7 @@ impl Items {
         // left half done has to go.
         let has_lost_lease = matches!(item.state, ItemState::Active | ItemState::Acquiring)
             && self.is_here_without_lease(base, at, base.cx.now);
-        if has_lost_lease { None } else { Some(end) }
+        if has_lost_lease || self.leaves_last_server(base, at) { None } else { Some(end) }
     }
 
     /// Returns whether an item has to be released at once, because its lease has ended.

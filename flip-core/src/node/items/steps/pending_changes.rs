@@ -106,6 +106,10 @@ impl Items {
             let Some(at) = base.cx.find_item(id) else { continue };
             is_placement_outdated |= self.outdates_placement(server, at, state);
 
+            if matches!(state, Some(ItemState::Acquiring | ItemState::Active)) {
+                self.copies.on_started(id);
+            }
+
             // A successor may have confirmed an item that this node was keeping until then.
             self.table.schedule(at);
             if state == Some(ItemState::Active) {

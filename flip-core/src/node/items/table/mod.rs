@@ -27,6 +27,7 @@ use crate::base::time::Time;
 use crate::config::Model;
 use crate::config::index_map::IndexMap;
 use crate::io::HookAction;
+use crate::node::items::base::LowerLayers;
 use crate::node::items::table::bans::ServiceBans;
 use crate::node::items::table::local_item::LocalItem;
 use crate::node::items::table::local_item::ProbeResponder;
@@ -174,6 +175,14 @@ impl ItemTable {
             item.hooks.not_before = None;
         }
         item.acquisition.wanted_since = None;
+    }
+
+    /// Returns whether a service stays here although its start has failed `fall` times.
+    pub(crate) fn is_started_in_part(&self, base: &LowerLayers, at: ItemRef) -> bool {
+        let (item, system) = (self.item(at), &base.cx.config.systems[at.system]);
+        item.state == ItemState::Acquiring
+            && item.hooks.failures >= system.hooks.fall
+            && system.keeps_what_works()
     }
 
     /// Records a change in which items this node is fit to hold (by health checks or links). Its

@@ -33,6 +33,16 @@ pub(crate) struct MonitorState {
     failures: u32,
     /// True if the last call that has not failed did not find the item.
     was_missing: bool,
+    /// True if the driver has seen a unit crash since the last call began.
+    pub(crate) has_crashed: bool,
+    /// When the driver last saw a start of a unit that flip had not asked for.
+    pub(crate) restarted_at: Time,
+    /// How much earlier than its interval the last call has begun, because of a crash.
+    lead: Duration,
+    /// The sum of that for the repairs in a row.
+    total_lead: Duration,
+    /// When those repairs would have used up `fall` without their lead; none until they have.
+    repairs_end: Option<Time>,
 }
 
 /// The results of `observe` for an item since its last `alive` hook.
@@ -51,6 +61,7 @@ impl MonitorState {
         self.script_interval = script_interval;
         self.failures = 0;
         self.since_start = Sighting::Nothing;
+        self.has_crashed = false;
     }
 
     pub(crate) const fn script_interval(&self) -> Option<Duration> {
@@ -89,14 +100,30 @@ impl MonitorState {
         } else {
             let regular = self.next_regular_call(active_since, interval, hook_timeout);
             let due = self.next_early_call(active_since).map_or(regular, |early| early.min(regular));
-            if due > now {
-                return Err(due);
+            // A unit that crashes right after its start is not restarted in a tight loop.
+            let first = if self.has_crashed { due.min(active_since + EARLY_CALL_DELAYS[0]) } else { due };
+            if first > now {
+                return Err(first);
             }
             self.is_early = regular > now;
+            self.lead = due.since(now);
         }
 
         self.started_at = Some(now);
+        self.has_crashed = false;
         Ok(())
+    }
+
+    /// Counts a call that has missed the item, after this many repairs in a row. Returns whether
+    /// `fall` allows another one.
+    pub(crate) fn may_repair(&mut self, repairs: u32, fall: u32, now: Time) -> bool {
+        if repairs == 0 {
+            self.total_lead = Duration::ZERO;
+            self.repairs_end = None;
+        }
+        self.total_lead += std::mem::take(&mut self.lead);
+
+        repairs < fall.max(1) || now < *self.repairs_end.get_or_insert(now + self.total_lead)
     }
 
     /// Makes the next calls come as often as after a contest.

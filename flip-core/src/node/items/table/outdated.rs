@@ -131,7 +131,16 @@ impl Items {
         let item = self.table.item(at);
         let is_unhealthy = self.fitness.check_fitness(at) == Fitness::Unhealthy;
         match (item.state, item.hooks.error.clone()) {
+            // It keeps its former definition, and the precheck has warned of the copy.
+            (ItemState::Active, _)
+                if self.unwanted_copies(base).any(|(it, _, copy)| it == at && copy.is_new) =>
+            {
+                Adoption::Served
+            }
             (ItemState::Active, _) if item.hooks.restart.is_some() => Adoption::Pending,
+            (ItemState::Acquiring, Some(error)) if self.table.is_started_in_part(base, at) => {
+                Adoption::Failed(error)
+            }
             (ItemState::Active, _) if self.stays_served(base, at) => Adoption::Served,
             (ItemState::Failing, _) if is_unhealthy => Adoption::Failed("its health check fails".into()),
             (ItemState::Failing | ItemState::Unclean, Some(error)) => Adoption::Failed(error),

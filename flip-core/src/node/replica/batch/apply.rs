@@ -10,11 +10,15 @@ use crate::catalog::{
     self, Catalog, CatalogTransaction, Edit, LamportStamp, LocalSettings, ReplaceWarning, ResolvedScript,
     VoterSnapshot,
 };
+use crate::config::ItemMode;
 use crate::node::items::host::host_items::abbreviated_list;
 use crate::node::replica::admit::MAX_WARNINGS;
 use crate::node::replica::edits::read_file;
 use crate::node::replica::requester::Requester;
 use crate::node::replica::{EditRequest, NamedStay, Replica, RequestedChange};
+
+/// Lets a stop win against the edits that a server has made just after it was cut off.
+const STOP_STAMP_LEAD: u64 = 1000;
 
 impl Replica {
     /// Applies one request, and describes it for the operator.
@@ -38,7 +42,10 @@ impl Replica {
                 Ok(String::new())
             }
             RequestedChange::Mode { system, item, mode } => {
-                let stamp = self.next_stamp(changes);
+                let mut stamp = self.next_stamp(changes);
+                if *mode == ItemMode::Stopped {
+                    stamp.count += STOP_STAMP_LEAD;
+                }
                 changes.set_mode(&mut self.catalog, (system, item), *mode, stamp);
                 Ok(format!("item {system}/{item} is set to {}", mode.name()))
             }

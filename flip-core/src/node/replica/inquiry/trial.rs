@@ -83,9 +83,13 @@ impl Trial {
     ) {
         let is_here =
             |at| running.position_of(at).is_some_and(|it| items.table.local_state(it) == ItemState::Active);
-        let is_served = running.standing(at) == Standing::Served;
-
         let system = &running.proposed.systems[at.system];
+        // The edit may be the remedy for a check that has never passed.
+        let is_starting =
+            |it| system.reports_starts() && items.fitness.checks.awaits_first_pass(&items.table, it);
+        let is_served =
+            running.standing(at) == Standing::Served && !running.position_of(at).is_some_and(is_starting);
+
         let needs_holder = (check.passes_on == Some(PassesOn::Holder)).then_some(at.item);
         if let Some(item) = required_item(system, position.item, check).or(needs_holder) {
             let required = ItemRef { item, ..at };

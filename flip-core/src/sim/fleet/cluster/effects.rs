@@ -78,6 +78,8 @@ pub(crate) struct HostEffects {
     pub(crate) cancelled_hooks: Vec<usize>,
     /// The provider of a script's item. It plays the `alive` hooks and `observe`.
     pub(crate) provider: Option<Provider>,
+    /// True if `observe` finds what the machine's services say, instead of asking the provider.
+    pub(crate) observes_services: bool,
     /// The host that answers for the items on the network, whether its daemon runs or not.
     pub(crate) answers_on_wire: Option<usize>,
     /// The hosts that get no answer from their witness.
@@ -190,7 +192,7 @@ impl TestCluster {
                 }
             }
             RunEvent::Checked { call, result } => *result = self.play_check(at, *call)?,
-            RunEvent::Monitored { present, .. } => {
+            RunEvent::Monitored { present, .. } if !effects.observes_services => {
                 let provider = effects.provider.as_mut()?;
                 provider.observe_calls.push(at);
                 *present = provider.routes_to(at, fleet.now);

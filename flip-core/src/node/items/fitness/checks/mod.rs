@@ -14,7 +14,7 @@
 //!
 //! `schedule` runs the checks, and `results` counts them. `inconclusive` handles runs that could
 //! not query the service, `hold_down` delays the recovery of a check that flaps, and `rerun` gets
-//! fresh results before a move.
+//! fresh results before a move. `start` spares a service that is starting.
 
 mod hold_down;
 mod inconclusive;
@@ -24,6 +24,7 @@ pub(crate) mod passes;
 mod rerun;
 mod results;
 pub(crate) mod schedule;
+mod start;
 #[cfg(any(test, feature = "sim"))]
 mod testing;
 #[cfg(test)]
@@ -242,6 +243,8 @@ struct CheckTracker {
     recovered_at: Option<Time>,
     /// When the last run that has a result began.
     last_run_began: Option<Time>,
+    /// When the last successful run began, for a check of a service.
+    passed_at: Option<Time>,
     /// An item waits for its next result.
     is_awaited: bool,
     run: Option<RunningCheck>,
@@ -279,6 +282,7 @@ impl CheckTracker {
             recovering_since: None,
             recovered_at: None,
             last_run_began: None,
+            passed_at: None,
             is_awaited: false,
             run: None,
         }

@@ -144,19 +144,22 @@ impl FitnessTracker {
         } else {
             self.checks.schedule_next_run(base, index, run.since, result.is_err());
 
+            let result = self.checks.judge_after_start(base, table, (index, run.since), result);
             let is_holder = self.checks.holds_item_of(base, table, index);
             let tracker = &mut self.checks.trackers[index];
             // A timeout on the holder may come from the load of the item's clients. `hold_down`
             // then delays the check's recovery, because the load would return with the item. But a
             // ping does not reach the service, and times out whenever its target is away.
-            if result.is_err() && tracker.state == Fitness::Fit {
+            if matches!(result, Some(Err(_))) && tracker.state == Fitness::Fit {
                 let is_ping = matches!(tracker.spec.kind, CheckKind::Ping { .. });
                 tracker.timed_out_as_holder =
                     is_holder && !is_ping && base.cx.now.since(run.since) >= tracker.spec.timeout;
             }
 
             let fault_before = self.checks.trackers[index].fault();
-            self.checks.count_run(base, table, assignment, index, result);
+            if let Some(result) = result {
+                self.checks.count_run(base, table, assignment, index, result);
+            }
             if self.checks.trackers[index].fault() != fault_before {
                 self.rank_checks_without_result(base, table);
                 table.mark_fitness_changed();

@@ -3,6 +3,7 @@
 
 mod client;
 mod judge;
+mod misbehaviour;
 mod page;
 mod sections;
 mod site;

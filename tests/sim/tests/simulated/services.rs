@@ -4,10 +4,13 @@ use flip_core::sim::run_services;
 
 #[test]
 fn seeds_that_have_failed_keep_all_promises() {
-    let seeds = [42, 246, 252, 335, 398, 714, 855, 910, 1006, 2309, 2459, 2677];
-    let outcomes = seeds.map(|seed| (seed, run_services(seed, false)));
-    for (seed, outcome) in &outcomes {
-        assert_eq!(outcome.failure, None, "seed {seed}");
+    for seed in [42, 246, 252, 335, 398, 714, 855, 910, 1006, 2309, 2459, 2677] {
+        assert_eq!(run_services(seed, false).failure, None, "seed {seed}");
     }
-    assert!(outcomes.iter().any(|(_, outcome)| outcome.resets > 0));
+}
+
+/// Each new message shifts the draws of a seed, so this names none.
+#[test]
+fn a_watchdog_resets_a_machine_in_one_of_the_first_seeds() {
+    assert!((1..=100).any(|seed| run_services(seed, false).resets > 0));
 }

@@ -120,7 +120,7 @@ impl NodeLeases {
 
         self.holder.claim(position);
         self.stops.on_claim_begun(cx, position);
-        if let Some(hash) = cx.definitions.current_hash(cx.item_id(at)) {
+        if let Some(hash) = cx.definitions.current_hash(cx.item_index.id(position)) {
             self.definitions.named.begin(position, hash);
         }
         // The lease timer watches a claim from when it is sent. This item is here already.

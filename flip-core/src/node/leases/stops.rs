@@ -268,7 +268,7 @@ impl NodeLeases {
 
         let at = cx.item_index.item(claim.position);
         let stop = claim.stop.map(|terms| terms.timeout().max(cx.config.item_at(at).stop_period()));
-        self.wait_for_forgotten(cx, at, stop, cx.now)
+        self.wait_for_forgotten(cx, cx.item_index.id(claim.position), stop, cx.now)
     }
 
     /// Returns for how long this voter refuses an item to a new holder, because it may have
@@ -276,7 +276,7 @@ impl NodeLeases {
     pub(crate) fn wait_for_new_holder(&self, cx: &Ctx, at: ItemRef, now: Time) -> Duration {
         let item = cx.config.item_at(at);
         let stop = item.stop_timeout.map(|_| item.stop_period());
-        self.wait_for_forgotten(cx, at, stop, now).max(self.voter.nothing_new_until().since(now))
+        self.wait_for_forgotten(cx, item.id, stop, now).max(self.voter.nothing_new_until().since(now))
     }
 
     /// Returns whether [`Self::wait_for_new_holder`] can be more than zero for any item.
@@ -287,14 +287,13 @@ impl NodeLeases {
 
     /// Returns for how long a holder that this voter has forgotten may still be stopping an item, or
     /// an ended definition that is in its way. `stop` is the item's time for that.
-    fn wait_for_forgotten(&self, cx: &Ctx, at: ItemRef, stop: Option<Duration>, now: Time) -> Duration {
+    fn wait_for_forgotten(&self, cx: &Ctx, id: ItemId, stop: Option<Duration>, now: Time) -> Duration {
         // The quarantine counts alone at first, because the item may have a holder by its end.
         let quarantine = self.quarantine_remaining(now);
         if !quarantine.is_zero() {
             return quarantine;
         }
 
-        let id = cx.item_id(at);
         let for_others = self.wait_for_forgotten_definitions(cx, id, now);
         if self.voter.skips_quarantine() || self.stops.met_holders.contains_key(&id) {
             return for_others;

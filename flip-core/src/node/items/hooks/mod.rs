@@ -92,7 +92,8 @@ impl Items {
             "R16: only a definition that the voters have cleared is started"
         );
 
-        if action == HookAction::Alive && why != Reason::Removed {
+        let is_start = action == HookAction::Alive && why != Reason::Removed;
+        if is_start && base.cx.config.systems[at.system].probes_before_start() {
             self.copies.on_started(base.cx.item_id(at));
         }
 

@@ -400,6 +400,10 @@ impl Items {
 
     /// Returns why this server must not start the new resources of a service yet.
     pub(crate) fn copy_blocker(&self, base: &LowerLayers, at: ItemRef, now: Time) -> Option<CopyBlocker> {
+        if !base.cx.config.systems[at.system].probes_before_start() {
+            return None;
+        }
+
         let probe = self.copies.own.get(&base.cx.item_id(at))?;
         let first = probe.first_start.as_ref()?;
         let me = base.cx.config.me;

@@ -33,6 +33,9 @@ impl NodeLeases {
 
         for &(id, counter) in &grant.granted {
             let Some(position) = cx.item_index.find(ItemId(id)) else { continue };
+            if self.definitions.named.is_outdated(position, sent) {
+                continue;
+            }
             self.record_answer(cx, voter, (position, counter), sent, ClaimResponse::Granted);
             self.on_item_granted(cx, voter, position);
         }

@@ -61,6 +61,7 @@ impl Items {
         let voters = base.cx.lease_granters();
         for voter in &voters {
             base.leases.claim_missing_grants(&base.cx, &base.members, *voter);
+            base.leases.claim_missed_definitions(&base.cx, &base.members, *voter);
         }
 
         // Renewals come first: a voter that falls behind has to keep the leases that exist.

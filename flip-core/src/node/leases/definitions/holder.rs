@@ -5,7 +5,7 @@ use crate::base::time::Time;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::{NodeLeases, PendingClaim, STOP_POLL_INTERVAL};
 use crate::node::membership::Membership;
-use crate::rules::lease::ClaimEpoch;
+use crate::rules::lease::{ClaimEpoch, ClaimResponse};
 use crate::wire::definitions::{Clearance, DEFINITION_VERSION, DefinitionTerms, DefinitionVote};
 
 impl NodeLeases {
@@ -32,7 +32,7 @@ impl NodeLeases {
     pub(crate) fn claim_current_definition(&mut self, cx: &mut Ctx, at: ItemRef, adds_resources: bool) {
         let position = cx.item_index.at(at);
         let Some(hash) = cx.definitions.current_hash(cx.item_id(at)) else { return };
-        if self.definitions.named.replace(position, hash, adds_resources) {
+        if self.definitions.named.replace(position, hash, adds_resources, cx.now) {
             self.pending_claims.insert(position, PendingClaim::new(cx.now));
             cx.timers.set_earlier(NodeTimer::Lease, cx.now);
         }
@@ -79,16 +79,35 @@ impl NodeLeases {
 
     /// Lets the items start whose kept definitions a quorum has cleared.
     pub(in crate::node::leases) fn count_clearances(&mut self, cx: &mut Ctx, members: &Membership) {
-        for &position in self.pending_claims.keys() {
+        let kept = self.pending_claims.keys().filter(|position| self.definitions.named.is_kept(**position));
+        for position in Vec::from_iter(kept.copied()) {
             let named = &self.definitions.named;
             // An older voter cannot object. Beside one, the reports hold the item back as before.
             let has_cleared = |voter| {
                 named.is_cleared_by(position, voter, cx.now) || !reads_definitions(cx, members, voter)
             };
-            if named.is_kept(position) && self.holder.is_quorum(has_cleared) {
-                self.definitions.named.complete(position);
-                cx.changes.step_items.push(cx.item_index.id(position));
+            let Some(epoch) = self.holder.epoch(position).filter(|_| self.holder.is_quorum(has_cleared))
+            else {
+                continue;
+            };
+
+            // A renewal names no definition. The other voters would go on renewing the former one,
+            // which a later edit can make current again, so they have to grant the claim anew.
+            for voter in Vec::from_iter(self.holder.granted_by(position).filter(|voter| !has_cleared(*voter)))
+            {
+                self.record_answer(cx, voter, (position, epoch.counter), cx.now, ClaimResponse::Refused);
             }
+            self.definitions.named.complete(position);
+            cx.changes.step_items.push(cx.item_index.id(position));
+        }
+    }
+
+    /// Repeats the claims whose former definition a voter still has, because it was down.
+    pub(crate) fn claim_missed_definitions(&mut self, cx: &Ctx, members: &Membership, voter: usize) {
+        let revised = self.definitions.named.revised().filter(|_| members.view.is_up(voter));
+        let missed = revised.filter(|position| self.lacks_definition_vote(cx, members, (voter, *position)));
+        for position in Vec::from_iter(missed) {
+            self.pending_claims.entry(position).or_insert(PendingClaim::new(cx.now));
         }
     }
 }

@@ -157,3 +157,16 @@ fn the_hash_and_the_stored_form_stay_as_they_are() {
     assert_eq!(restored.update(None, started(files())[1].model()), []);
     assert!(!restored.update(None, cluster[1].model()).is_empty());
 }
+
+#[test]
+fn a_voter_that_was_cut_off_during_an_edit_renews_no_former_definition() {
+    let mut cluster = started(files());
+    cluster.cut_off(&[2]);
+    cluster.edit(0, r#"[{"change_item": {"system": "job", "item": "x", "change": {"disk": "sdc"}}}]"#);
+    cluster.run(10 * SECOND);
+    cluster.heal();
+    cluster.run(5 * SECOND);
+
+    // It would keep each new item from starting, until another edit gives x its old disk back.
+    assert!(cluster[2].parts.base.leases.definitions.promised.are_all_current());
+}

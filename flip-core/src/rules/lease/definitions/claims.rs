@@ -14,6 +14,8 @@ struct NamedDefinition {
     hash: u64,
     /// Counts the changes of `hash` within this claim.
     revision: u32,
+    /// When this revision was named. Claims that were sent before have named another one.
+    named_at: Time,
     /// True while only a part of the definition may run: what it shares with the one before.
     is_kept: bool,
     /// The voters that have cleared this revision, and until when that counts.
@@ -23,7 +25,13 @@ struct NamedDefinition {
 impl NamedDefinitions {
     /// Names the definition of a new claim. Its grants clear it.
     pub(crate) fn begin(&mut self, position: usize, hash: u64) {
-        let named = NamedDefinition { hash, revision: 0, is_kept: false, cleared_by: SortedMap::new() };
+        let named = NamedDefinition {
+            hash,
+            revision: 0,
+            named_at: Time::ZERO,
+            is_kept: false,
+            cleared_by: SortedMap::new(),
+        };
         self.0.insert(position, named);
     }
 
@@ -41,11 +49,21 @@ impl NamedDefinitions {
 
     /// Names another definition, which has all that still runs. With `adds_resources`, the rest of
     /// it has to be cleared. Returns whether the voters have to be told.
-    pub(crate) fn replace(&mut self, position: usize, hash: u64, adds_resources: bool) -> bool {
+    pub(crate) fn replace(&mut self, position: usize, hash: u64, adds_resources: bool, now: Time) -> bool {
         let Some(named) = self.0.get_mut(&position).filter(|named| named.hash != hash) else { return false };
         let (revision, is_kept) = (named.revision + 1, named.is_kept || adds_resources);
-        *named = NamedDefinition { hash, revision, is_kept, cleared_by: SortedMap::new() };
+        *named = NamedDefinition { hash, revision, named_at: now, is_kept, cleared_by: SortedMap::new() };
         true
+    }
+
+    /// Returns whether a claim that was sent at this time has named a former definition.
+    pub(crate) fn is_outdated(&self, position: usize, sent: Time) -> bool {
+        self.0.get(&position).is_some_and(|named| sent < named.named_at)
+    }
+
+    /// Returns the claims that have changed their definition.
+    pub(crate) fn revised(&self) -> impl Iterator<Item = usize> {
+        self.0.iter().filter(|(_, named)| named.revision > 0).map(|(position, _)| *position)
     }
 
     /// Returns what a claim says of its definition; none if it names none.

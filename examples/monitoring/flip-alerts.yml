@@ -134,8 +134,9 @@ groups:
           summary: "{{ $labels.instance }} refuses datagrams: {{ $labels.reason }}"
           description: "Type `flip status` there: it says where they come from."
       - alert: FlipFailoverSlow
-        expr: histogram_quantile(0.9, sum by (cluster, job, le) (increase(flip_failover_seconds_bucket{part="total"}[1d]))) > 3
+        # Not the total: a service waits for its stop_timeout, and then takes its time to start.
+        expr: histogram_quantile(0.9, sum by (cluster, job, le) (increase(flip_failover_seconds_bucket{part="detection"}[1d]))) > 3
         labels: {severity: ticket}
         annotations:
-          summary: "one in ten takeovers takes longer than {{ $value | humanizeDuration }}"
+          summary: "one in ten deaths goes unnoticed for longer than {{ $value | humanizeDuration }}"
           description: "Type `flip metrics | grep failover`: the parts say where the time goes."

@@ -141,8 +141,13 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
 }
 
 fn completions(shell: clap_complete::Shell) -> Outcome {
+    // The generator would also offer the commands that only flip itself runs.
+    let all = Cli::command();
+    let visible = all.get_subcommands().filter(|command| !command.is_hide_set()).cloned();
+    let mut command = clap::Command::new("flip").args(all.get_arguments()).subcommands(visible);
+
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Cli::command(), "flip", &mut script);
+    clap_complete::generate(shell, &mut command, "flip", &mut script);
     io::stdout().write_all(&script)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -2,6 +2,7 @@
 
 pub use crate::base::event::JOIN_ACTION;
 pub use crate::base::secret::{Secret, without_arguments};
+pub use crate::base::time::format_millis;
 pub use crate::base::{codec, limits, text};
 pub use crate::catalog::merged_file::merged_file;
 pub use crate::config::key_path::{KeyPath, PathStep};
@@ -30,6 +31,7 @@ pub use crate::node::explain::partial_status::{ItemSelection, PartialStatus};
 pub use crate::node::explain::snapshot::StatusSnapshot;
 pub use crate::node::gossip::script_facts::{check_fact_limits, check_fact_name};
 pub use crate::node::released::{internal_input, released_output};
+pub use crate::node::replica::adoption::difference::NO_DIFFERENCE;
 pub use crate::node::setup::{HostSetup, NodeSetup, Protocol};
 pub use crate::report::shell::shell_quote;
 pub use crate::report::stop::StopProgress;

@@ -55,14 +55,15 @@ pub enum ItemEdit {
         edit: EditArgs,
     },
     /// Changes settings of an item.
+    #[command(override_usage = "flip item set [OPTIONS] [SYSTEM] <ITEM> <KEY=VALUE>...")]
     Set {
-        /// The system's name.
+        /// The system's name. Only needed if several systems have an item of this name.
         system: String,
         /// The item's name, or one of its addresses.
         item: String,
         /// New settings, such as isolated=drop or checks='[…]'. The value is JSON or plain text; null
         /// removes the key.
-        #[arg(value_name = "KEY=VALUE", required = true)]
+        #[arg(value_name = "KEY=VALUE")]
         settings: Vec<KeyValueArg>,
         #[command(flatten)]
         edit: EditArgs,

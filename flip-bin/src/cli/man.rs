@@ -4,14 +4,16 @@
 use std::io::Write;
 use std::process::ExitCode;
 
-use clap::{Arg, Command, CommandFactory};
+use clap::{Arg, Args as _, Command, CommandFactory};
 use flip_core::config::EDITION;
 use flip_core::config::reference::{ConfigSection, DefaultValue, Key};
 use flip_core::internal::sections_of;
 
-use crate::cli::Cli;
+use crate::cli::{Cli, ClientArgs};
 use crate::shared::outcome::Outcome;
 
+const OPTIONS_HEADING: &str = ".SH OPTIONS\n";
+const CLIENT_HEADING: &str = ".SS Options of all commands that ask a daemon\n";
 const COMMANDS_HEADING: &str = ".SH COMMANDS\n";
 /// The section about the config, up to its keys.
 const CONFIG_INTRO: &str = include_str!("../../man/flip.8.config");
@@ -31,14 +33,30 @@ fn render_page() -> std::io::Result<Vec<u8>> {
     man.render_name_section(&mut page)?;
     man.render_synopsis_section(&mut page)?;
     man.render_description_section(&mut page)?;
-    man.render_options_section(&mut page)?;
 
+    let options: String = Cli::command().get_arguments().map(render_argument).collect();
+    let shared: String = client_options().get_arguments().map(render_argument).collect();
     let commands: String = Cli::command().get_subcommands().map(|one| render_command("", one)).collect();
     let config: String = sections_of(Some(EDITION)).iter().map(render_config_section).collect();
-    for part in [COMMANDS_HEADING, &commands, CONFIG_INTRO, &config, TRAILING_SECTIONS] {
+    for part in [
+        OPTIONS_HEADING,
+        &options,
+        CLIENT_HEADING,
+        &shared,
+        COMMANDS_HEADING,
+        &commands,
+        CONFIG_INTRO,
+        &config,
+        TRAILING_SECTIONS,
+    ] {
         page.extend_from_slice(part.as_bytes());
     }
     Ok(page)
+}
+
+/// The options that select a daemon, which the page lists once.
+fn client_options() -> Command {
+    ClientArgs::augment_args(Command::new("flip"))
 }
 
 /// The section about a command and those under it.
@@ -51,7 +69,12 @@ fn render_command(parent: &str, command: &Command) -> String {
     let text = escape_roff(&about.unwrap_or_default());
     let usage = escape_roff(&command.clone().bin_name(format!("flip {name}")).render_usage().to_string());
 
-    let options: String = command.get_arguments().map(render_argument).collect();
+    let shared = client_options();
+    let has = |command: &Command, arg: &Arg| command.get_arguments().any(|it| it.get_id() == arg.get_id());
+    let is_client = shared.get_arguments().all(|arg| has(command, arg));
+    let own = command.get_arguments().filter(|arg| !is_client || !has(&shared, arg));
+
+    let options: String = own.map(render_argument).collect();
     let subcommand: String =
         command.get_subcommands().map(|subcommand| render_command(&format!("{name} "), subcommand)).collect();
     format!(".SS {name}\n{text}\n.PP\n{usage}\n{options}{subcommand}")

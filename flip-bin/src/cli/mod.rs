@@ -510,6 +510,9 @@ pub struct EventsArgs {
 pub struct WhyArgs {
     /// The item's name as `flip status` shows it, one of its addresses, or SYSTEM/NAME.
     pub item: String,
+    /// Also shows the votes on servers that do not answer, and each voter's answer about the lease.
+    #[arg(short, long)]
+    pub verbose: bool,
     #[command(flatten)]
     pub inspect: InspectArgs,
 }

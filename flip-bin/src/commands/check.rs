@@ -134,7 +134,8 @@ fn print_summary(
         );
     }
 
-    let script_count = files.names().iter().filter(|name| scripts.get(name).is_some()).count();
+    let script_count =
+        scripts.each().filter(|script| files.names().iter().any(|name| *name == script.name)).count();
     writeln!(
         out,
         "{file}: {verdict}{}: {}, {}, quorum {}, {}, {}{}",

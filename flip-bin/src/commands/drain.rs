@@ -23,9 +23,10 @@ use crate::client::{ApiClient, ClientError, EXIT_REFUSED, REQUEST_TIMEOUT, next_
 use crate::commands::output::{exit_with, print_line};
 use crate::commands::pending::{PROGRESS_DELAY, WaitProgress};
 use crate::commands::status::table::describe_draining;
+use crate::shared::api::StopsResponse;
 use crate::shared::outcome::{Failure, Outcome};
-use crate::shared::percent_encode;
 use crate::shared::status_queries::{RemainingItems, active_servers, is_holding};
+use crate::shared::{percent_encode, printable};
 
 /// How long the daemon may take to send its first status.
 const FIRST_STATUS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -58,6 +59,9 @@ pub fn drain(args: DrainArgs) -> Outcome {
 
     let why = match wait_until_empty(&client, &server, &status)? {
         DrainOutcome::Empty => {
+            for line in describe_stops(&client, &server, &status) {
+                print_line(&printable(&line))?;
+            }
             wait_connections_drained(&client, &server, args.wait)?;
             return Ok(ExitCode::SUCCESS);
         }
@@ -91,6 +95,21 @@ fn objection_to_stop(client: &ApiClient, server: &str) -> Result<Option<String>,
         Err(ClientError::Refused(detail)) if detail.code == "invalid" => Ok(None),
         Err(error) => Err(error),
     }
+}
+
+/// Returns how long the services that a server had in the status `before` took to stop. Each
+/// failover waits for the whole `stop_timeout`, and a drain is the safe way to learn which one fits.
+fn describe_stops(client: &ApiClient, server: &str, before: &Status) -> Vec<String> {
+    let leased = before.items.iter().filter(|item| item.isolated == "drop" && is_held_by(item, server));
+    let names: Vec<_> = leased.map(|item| format!("{}/{}", item.system, item.item)).collect();
+    if names.is_empty() {
+        return Vec::new();
+    }
+
+    // An older daemon does not answer, and the drain has succeeded anyway.
+    let StopsResponse { mut stops } =
+        client.get(&format!("/v1/stops/{}", percent_encode(server))).unwrap_or_default();
+    names.iter().filter_map(|name| stops.remove(name)).collect()
 }
 
 /// Whether a drained server may stop. If not, with the reason.

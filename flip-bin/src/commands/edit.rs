@@ -30,7 +30,24 @@ use crate::shared::outcome::{Failure, Outcome};
 /// its event loop.
 const EDIT_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 
-pub fn item(command: ItemEdit) -> Outcome {
+pub fn item(mut command: ItemEdit) -> Outcome {
+    if let ItemEdit::Set { system, item, settings, edit } = &mut command {
+        // Without a system, the parser has taken the first setting for the item. But the name of an
+        // item may contain `=` too.
+        if let Ok(setting) = item.parse()
+            && explain_item(&ApiClient::from_args(&edit.daemon)?, &format!("{system}/{item}")).is_err()
+        {
+            settings.insert(0, setting);
+            *item = std::mem::take(system);
+        }
+        if settings.is_empty() {
+            return exit_with(
+                2,
+                "error: expected KEY=VALUE after the item, as in `flip item set 10.0.0.50 prefer=web2`",
+            );
+        }
+    }
+
     let (mut edit, args) = item_edit(command);
     let client = ApiClient::from_args(&args.daemon)?;
 

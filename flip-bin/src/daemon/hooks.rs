@@ -43,6 +43,7 @@ use super::privileges::RetainedPrivileges;
 use super::reload::ConfigKeyId;
 use super::sandbox::SandboxMonitor;
 use super::shutdown_progress::ShutdownProgress;
+use super::story::{self, Story};
 use super::watchdog::Watchdog;
 use super::watchers::{DaemonDetails, StatusWatchers};
 use crate::shared::lock;
@@ -76,6 +77,8 @@ pub struct DaemonHooks {
     /// Gets the new id of this server if it is renamed.
     pub new_id: Arc<OnceLock<String>>,
     pub watchers: StatusWatchers,
+    /// None if the log has all events as records.
+    pub story: Option<Story>,
     pub state: TurnState,
 }
 
@@ -111,11 +114,19 @@ impl Program for DaemonHooks {
         self.state.plugin_revision = None;
 
         self.recorder.handle_event(record);
-        self.state.log.record(record, now);
+        let is_told = self.story.as_mut().is_some_and(|it| it.tell(event, record, &self.node.config(), now));
+        if !is_told {
+            self.state.log.record(record, now);
+        }
     }
 
     fn told(&mut self, record: &Record, now: Time) {
-        self.state.log.record(record, now);
+        // A record about no server in particular has all names in its text.
+        if self.story.is_some() && record.server.is_none() {
+            story::write(record.level, &record.text);
+        } else {
+            self.state.log.record(record, now);
+        }
     }
 
     fn asked(&mut self, request: ProgramRequest) {
@@ -132,6 +143,10 @@ impl Program for DaemonHooks {
     }
 
     fn wrap_hook(&mut self, node: &Node, call: &HookCall, hook: HookFuture) -> HookFuture {
+        if let Some(story) = &mut self.story {
+            story.on_hook(node, call);
+        }
+
         let config = self.node.config();
         let system = &config.systems[call.item.system];
         if !system.has_script() {
@@ -158,6 +173,7 @@ impl Program for DaemonHooks {
             self.watchers.next_deadline(),
             self.guard.next_deadline(),
             self.state.log.next_deadline(),
+            self.story.as_ref().and_then(Story::next_deadline),
             self.state.shutdown_progress.report_at,
         ];
         deadlines.into_iter().flatten().min()
@@ -180,6 +196,9 @@ impl Program for DaemonHooks {
         }
 
         self.state.log.report_suppressed(now);
+        if let Some(story) = &mut self.story {
+            story.tick(node, now);
+        }
         if node.is_leaving() {
             self.state.shutdown_progress.tick(node, now);
         }

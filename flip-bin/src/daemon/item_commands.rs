@@ -23,8 +23,9 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use super::guard::HookGuard;
 use super::peers::Peers;
-use crate::shared::api::{ResourceStatus, ResourcesResponse};
+use crate::shared::api::{ResourceStatus, ResourcesResponse, StopsResponse};
 use crate::shared::status_queries::{active_servers, is_up};
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,6 +43,7 @@ enum ItemRequest {
     Restart { item: String, resource: Option<String> },
     Why { item: String },
     Resources {},
+    Stops {},
 }
 
 type CommandResult = Result<String, CommandFailure>;
@@ -51,6 +53,7 @@ pub struct ItemCommands {
     pub node: Handle,
     pub peers: Peers,
     pub engine: Arc<Engine>,
+    pub guard: HookGuard,
 }
 
 impl ItemCommands {
@@ -136,6 +139,11 @@ impl ItemCommands {
         response
     }
 
+    /// Returns what a server has measured of its last stops.
+    pub async fn stops(&self, server: &str) -> Result<StopsResponse, String> {
+        Ok(StopsResponse { stops: self.ask(server, ItemRequest::Stops {}).await? })
+    }
+
     /// Responds to a request of another daemon, and ignores those that are not about items.
     pub fn handle_request(&self, request: &ProgramRequest) {
         let Ok(parsed) = serde_json::from_str(&request.text) else { return };
@@ -210,6 +218,7 @@ impl ItemCommands {
             ItemRequest::Why { item } => {
                 Ok(json!(self.node.why(&item).await.map_err(|error| error.to_string())?))
             }
+            ItemRequest::Stops {} => Ok(json!(self.guard.describe_last_stops(&self.node.config()))),
             ItemRequest::Resources {} => Ok(json!(self.own_resources())),
         }
     }

@@ -36,6 +36,7 @@ mod shutdown_progress;
 mod signals;
 mod startup_wait;
 mod stop_signals;
+mod story;
 mod watchdog;
 mod watchers;
 
@@ -298,7 +299,10 @@ impl Daemon {
         let new_id = Arc::new(OnceLock::new());
         let guard = guard::HookGuard::new(&paths.server_dir, Arc::clone(&engine), log_format);
         let peers = peers::Peers::new(node.clone(), &paths.server_dir);
-        let item_commands = ItemCommands { node: node.clone(), peers, engine: Arc::clone(&engine) };
+        let item_commands =
+            ItemCommands { node: node.clone(), peers, engine: Arc::clone(&engine), guard: guard.clone() };
+        let is_log_for_people =
+            matches!(log_format, LogFormat::Text) && !tracing::enabled!(tracing::Level::DEBUG);
         let hooks = DaemonHooks {
             node: node.clone(),
             guard: guard.clone(),
@@ -319,6 +323,7 @@ impl Daemon {
             outdated_config,
             new_id: Arc::clone(&new_id),
             watchers: watchers::StatusWatchers::start(status_sender),
+            story: is_log_for_people.then(story::Story::default),
             state: TurnState::default(),
         };
         tokio::spawn(hooks.host_monitor.clone().watch(node.clone()));

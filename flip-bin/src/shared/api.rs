@@ -82,6 +82,14 @@ pub struct ResourcesResponse {
     pub missing: Vec<String>,
 }
 
+/// How long the last stops on one server have taken.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Stops)]
+pub struct StopsResponse {
+    /// By `system/item`: a sentence with the time, and the `stop_timeout` that would fit.
+    pub stops: BTreeMap<String, String>,
+}
+
 /// One resource of a service on one server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ResourceStatus {

@@ -2,17 +2,13 @@
 
 use std::time::Duration;
 
+pub use flip_core::internal::format_millis;
 use flip_core::time::format_duration;
 
 /// Formats an age from a daemon's status like [`format_millis`]. `since_ms` is the age that the
 /// status reports, and `older` is the time that has passed since that status.
 pub fn format_age(since_ms: u64, older: Duration) -> String {
     format_millis(since_ms.saturating_add(u64::try_from(older.as_millis()).unwrap_or(u64::MAX)))
-}
-
-/// Formats a time span; from a second on, without fractions.
-pub fn format_millis(ms: u64) -> String {
-    format_duration(if ms < 1000 { Duration::from_millis(ms) } else { Duration::from_secs(ms / 1000) })
 }
 
 /// Formats a duration in whole minutes. Hints use this, because every change of a hint sends a new

@@ -5,7 +5,7 @@
 
 use std::fmt::Write;
 
-use flip_core::event::ItemState;
+use flip_core::event::{ItemState, Reason};
 use flip_core::hint::shell_operand;
 use flip_core::internal::StopProgress;
 use flip_core::status::Status;
@@ -17,8 +17,9 @@ use flip_core::why::{
 use super::durations::format_millis;
 use super::{printable, printable_lines};
 
-/// Renders the output of `flip why`, with a trailing newline.
-pub fn render(why: &ItemExplanation) -> String {
+/// Renders the output of `flip why`, with a trailing newline. Unless `verbose`, it leaves out the
+/// details of the protocol.
+pub fn render(why: &ItemExplanation, verbose: bool) -> String {
     let mut out = String::new();
     // Writing to a string does not fail.
     let _ = writeln!(out, "{} of {}, as seen by {}", why.item, why.system, why.node);
@@ -35,8 +36,13 @@ pub fn render(why: &ItemExplanation) -> String {
     } else {
         section(&mut out, "Pending", &describe_waits(why));
     }
-    section(&mut out, "Lease", &describe_lease(why));
-    section(&mut out, "Open cases", &why.cases.iter().map(describe_case).collect::<Vec<_>>());
+    // The voters' refusals would look like a fault.
+    if verbose || !why.waits.iter().any(|wait| matches!(wait, WaitReason::FormerHolder { .. })) {
+        section(&mut out, "Lease", &describe_lease(why));
+    }
+    if verbose {
+        section(&mut out, "Open cases", &why.cases.iter().map(describe_case).collect::<Vec<_>>());
+    }
     section(&mut out, "Last moves", &describe_moves(why));
     printable_lines(&out)
 }
@@ -55,8 +61,7 @@ pub fn render_stopped(why: &ItemExplanation) -> String {
 
 /// Lists what an item waits for.
 pub fn describe_waits(why: &ItemExplanation) -> Vec<String> {
-    let item = shell_operand(&why.item);
-    why.waits.iter().map(|reason| printable(&describe_wait(reason, &item, &why.node))).collect()
+    why.waits.iter().map(|reason| printable(&reason.describe(&why.item, &why.node))).collect()
 }
 
 /// Renders the hints of the responding server.
@@ -196,9 +201,13 @@ fn describe_obstacle(obstacle: &PlacementObstacle) -> String {
 fn describe_placement(why: &ItemExplanation) -> String {
     let to = why.wanted.join(", ");
     if let Some(stay) = why.stay.as_ref().filter(|stay| why.wanted == [stay.server.as_str()]) {
-        let until = match stay.home_in_ms {
-            Some(ms) => format!("and fails back in {}", format_millis(ms)),
-            None => "until that server fails".to_owned(),
+        let until = match (stay.home_in_ms, stay.failback.parse()) {
+            (Some(ms), _) => format!("and fails back in {}", format_millis(ms)),
+            // Only the holder counts that time down.
+            (None, Ok(delay_ms)) => {
+                format!("until its home has been eligible for {}", format_millis(delay_ms))
+            }
+            (None, Err(_)) => "until that server fails".to_owned(),
         };
         return format!(
             "on {to}: the item stays (\"failback\": {}) {until}; to move it now: flip move {} home",
@@ -219,112 +228,6 @@ fn describe_placement(why: &ItemExplanation) -> String {
             "on {to}: there is no quorum, so \"isolated\": \"take\" assigns the item to a reachable \
              server"
         ),
-    }
-}
-
-/// Describes one reason. `item` is quoted for a command line.
-fn describe_wait(reason: &WaitReason, item: &str, node: &str) -> String {
-    match reason {
-        WaitReason::NoQuorum { live, quorum } => {
-            format!("no quorum ({live} of the {quorum} needed voters reachable), so no items are taken over")
-        }
-        WaitReason::Settling => {
-            "waiting briefly in case more servers fail, so that items move only once".to_owned()
-        }
-        WaitReason::NobodyMay => "no server is eligible: see Servers above".to_owned(),
-        WaitReason::HostHas { on } => format!(
-            "the address is configured on {on} outside of flip; flip takes over once the address is removed \
-             from that server"
-        ),
-        WaitReason::Unclean { on } => format!(
-            "the item may still be active on {on}: verify that it has been released, then run `flip \
-             confirm-released {item}`"
-        ),
-        WaitReason::Case { server, heard_by, .. } if !heard_by.is_empty() => {
-            let reach = if heard_by.len() == 1 { "reaches" } else { "reach" };
-            format!(
-                "{server} does not answer {node}, although {} still {reach} that server: check the network \
-                 path between {node} and {server}",
-                heard_by.join(", ")
-            )
-        }
-        WaitReason::Case { server, ballots, quorum, .. } => {
-            format!("{server} does not answer: {ballots} of {quorum} votes to declare it down")
-        }
-        WaitReason::NotYet { server, state } => {
-            format!("{server} is expected to take over the item; current state: {}", state.name())
-        }
-        WaitReason::HookRuns { action, since_ms } => {
-            format!("the {action} hook has been running for {}", format_millis(*since_ms))
-        }
-        WaitReason::Retry { error, in_ms } => {
-            let wait = format_millis(*in_ms);
-            format!("the hook failed ({error}); retrying in {wait}; to retry now, run `flip retry {item}`")
-        }
-        WaitReason::Parallel { running, limit } => {
-            format!("{running} hooks of this system are already running; the limit (parallel) is {limit}")
-        }
-        WaitReason::OtherConfig { holder } => format!(
-            "{holder} holds the item and runs a different config; the item moves once the configs match"
-        ),
-        WaitReason::AsksHolder { holder } => {
-            format!("waiting for {holder} to respond before moving the item")
-        }
-        WaitReason::Rechecking { holder } => {
-            format!(
-                "the item is unhealthy on {holder}; {node} runs its own checks again before it takes over"
-            )
-        }
-        WaitReason::Notify { server } => format!("waiting for the `notify` program on {server}"),
-        WaitReason::FormerDefinition { item, on } => {
-            format!(
-                "waiting until {item} has stopped on {on}, because an edit may have moved a part of it here"
-            )
-        }
-        WaitReason::RunsOutside { resource, on } => {
-            format!("{resource} runs on {on} outside of flip, so flip starts no second copy; stop it there")
-        }
-        WaitReason::ResourceProbe { on } => format!("waiting until {on} has looked whether it runs there"),
-        WaitReason::Clearance => "waiting until the voters allow its new definition to start".to_owned(),
-        WaitReason::Stopping { on: Some(on) } => {
-            format!("{on} may still run it; waiting until {on} has released it, or its time to stop is over")
-        }
-        WaitReason::Stopping { on: None } => {
-            "waiting until a quorum confirms that no server has its lease".to_owned()
-        }
-        WaitReason::UnconfirmedStop { on } => format!("{on} does not answer, and has not confirmed the stop"),
-        WaitReason::ReplacedSystem => {
-            "its system replaces another one, which some member still serves; update or stop that member"
-                .to_owned()
-        }
-        WaitReason::WordMissing { server } => {
-            format!("{server} may still hold the item: its latest item list has not been received")
-        }
-        WaitReason::PathBlocked { what } => what.clone(),
-        WaitReason::StillAnswered { by, mac, since_ms, taken_in_ms } => {
-            let who = by.as_ref().map_or_else(|| mac.clone(), |by| format!("{by} ({mac})"));
-            format!(
-                "{who} has kept answering for the address for {}, although its daemon is not responding; \
-                 takeover in {} at the latest",
-                format_millis(*since_ms),
-                format_millis(*taken_in_ms)
-            )
-        }
-        WaitReason::Lease { granted, needed } => {
-            format!("waiting for the lease: granted by {granted} of {needed} voters")
-        }
-        WaitReason::Handover { from, to } => {
-            format!("{from} keeps the item until {} has acquired it", to.join(" or "))
-        }
-        WaitReason::Lingers { from, to } => {
-            format!("{} holds the item; {from} releases it once clients have switched", to.join(" or "))
-        }
-        WaitReason::VotersChanged { from, in_ms } => format!(
-            "{from} keeps the item for another {}: new leases are suspended after a change of voters",
-            format_millis(*in_ms)
-        ),
-        WaitReason::Releasing { from } => format!("{from} must release the item first"),
-        _ => UNKNOWN_REASON.to_owned(),
     }
 }
 
@@ -386,20 +289,29 @@ fn describe_moves(why: &ItemExplanation) -> Vec<String> {
 }
 
 fn describe_move(summary: &MoveSummary) -> String {
-    let what = match summary.what {
-        MoveKind::Came => "came to",
-        MoveKind::Went => "was released by",
-        MoveKind::Died => "died with",
-        MoveKind::Failed => "failed on",
-        MoveKind::Stuck => "could not be released by",
-    };
-    let because = match summary.trigger.as_deref() {
+    let MoveSummary { ago_ms, server, what, trigger } = summary;
+    let trigger = trigger.as_deref();
+    let what = match (what, trigger) {
         // The item came from no other server. It need not be at its home.
-        Some("home") if summary.what == MoveKind::Came => " (start)".to_owned(),
-        Some(trigger) => format!(" ({trigger})"),
-        None => String::new(),
+        (MoveKind::Came, Some("home")) => "became active on",
+        (MoveKind::Came, Some("adopted")) => "was still running on",
+        (MoveKind::Came, Some("drift")) => "was repaired on",
+        (MoveKind::Came, _) => "came to",
+        (MoveKind::Went, _) => "was released by",
+        (MoveKind::Died, _) => "died with",
+        (MoveKind::Failed, _) => "failed on",
+        (MoveKind::Stuck, _) => "could not be released by",
     };
-    format!("{} ago: {what} {}{because}", format_millis(summary.ago_ms), summary.server)
+    let cause =
+        trigger.filter(|it| summary.what != MoveKind::Came || !["home", "adopted", "drift"].contains(it));
+    let because = cause.map(|cause| format!(" ({})", describe_cause(cause))).unwrap_or_default();
+    format!("{} ago: {what} {server}{because}", format_millis(*ago_ms))
+}
+
+/// Returns the words for the cause of a move.
+pub fn describe_cause(cause: &str) -> &str {
+    // Placement does not know whether the home has come back, or is a new one.
+    if cause == Reason::Failback.name() { "failback or flip move" } else { cause }
 }
 
 #[cfg(test)]
@@ -457,12 +369,12 @@ Open cases
 
 Last moves
   1 s ago: died with b
-  1 min ago: came to b (start)
+  1 min ago: became active on b
 ";
-        assert_eq!(render(&why), expected);
+        assert_eq!(render(&why, true), expected);
         let at_home =
             ItemExplanation { waits: Vec::new(), lease: None, cases: Vec::new(), moves: Vec::new(), ..why };
-        let text = render(&at_home);
+        let text = render(&at_home, false);
         assert!(text.ends_with("\nPending\n  nothing: the item does not need to move\n"), "{text}");
     }
 }

@@ -105,6 +105,13 @@ impl fmt::Display for Time {
     }
 }
 
+/// Formats a time span; from a second on, without fractions.
+#[doc(hidden)]
+#[must_use]
+pub fn format_millis(ms: u64) -> String {
+    format_duration(if ms < 1000 { Duration::from_millis(ms) } else { Duration::from_secs(ms / 1000) })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

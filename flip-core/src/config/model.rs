@@ -24,6 +24,7 @@ pub use self::item::{ItemProperty, ItemSpec, ModelItem};
 pub use self::list::{ItemList, item_visits};
 use super::{Check, Config, Executable, IpItem, IsolationPolicy, Item, ItemPolicy, System};
 use crate::base::id::ItemId;
+use std::time::Duration;
 
 /// A config as a running node holds it.
 pub type Model = Config<ItemList>;
@@ -61,6 +62,8 @@ pub struct ItemView<'a> {
     pub(crate) checks: &'a [Check],
     pub(crate) notify: Option<&'a Executable>,
     pub(crate) ip: Option<&'a IpItem>,
+    pub(crate) stop_timeout: Option<Duration>,
+    pub(crate) needs_watchdog: bool,
 }
 
 impl ItemStore for Vec<Item> {
@@ -69,8 +72,11 @@ impl ItemStore for Vec<Item> {
     }
 
     fn view(&self, at: usize) -> Option<ItemView<'_>> {
-        let Item { name, id, policy, checks, notify, ip, .. } = self.get(at)?;
-        Some(ItemView { name, id: *id, policy: *policy, checks, notify: notify.as_deref(), ip: ip.as_ref() })
+        let &Item {
+            ref name, id, policy, ref checks, ref notify, ref ip, stop_timeout, needs_watchdog, ..
+        } = self.get(at)?;
+        let (notify, ip) = (notify.as_deref(), ip.as_ref());
+        Some(ItemView { name, id, policy, checks, notify, ip, stop_timeout, needs_watchdog })
     }
 
     fn has_policy(&self, isolated: IsolationPolicy) -> bool {
@@ -85,8 +91,9 @@ impl ItemStore for ItemList {
 
     fn view(&self, at: usize) -> Option<ItemView<'_>> {
         let ModelItem { name, id, spec, .. } = self.get(at)?;
-        let ItemSpec { policy, checks, notify, ip, .. } = &**spec;
-        Some(ItemView { name, id: *id, policy: *policy, checks, notify: notify.as_deref(), ip: ip.as_ref() })
+        let ItemSpec { policy, ref checks, ref notify, ref ip, stop_timeout, needs_watchdog, .. } = **spec;
+        let (notify, ip) = (notify.as_deref(), ip.as_ref());
+        Some(ItemView { name, id: *id, policy, checks, notify, ip, stop_timeout, needs_watchdog })
     }
 
     fn has_policy(&self, isolated: IsolationPolicy) -> bool {

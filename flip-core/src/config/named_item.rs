@@ -73,7 +73,11 @@ fn read_object(node: &JsonNode, policy: ItemPolicy, problems: &mut Problems) -> 
 
 /// Warns of settings for the hooks whose names resemble a key of flip.
 fn warn_misspelt_keys(fields: &Fields, problems: &mut Problems) {
-    let known = reference::keys_at(&["items"]);
+    let mut known = reference::keys_at(&["items"]);
+    if fields.get("group").is_some() {
+        known.extend(super::stop_timeout::KEYS);
+    }
+
     for key in fields.all().iter().map(|entry| &entry.key).filter(|key| !known.contains(&key.value)) {
         if let Some(near) = nearest(key.value, known.iter().copied()) {
             let message = format!("`{key}` is not a built-in key and is passed to the item's hooks");

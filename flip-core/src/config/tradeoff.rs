@@ -5,12 +5,12 @@
 //! Servers ping each other in rounds of `probe_interval`, and a server that is silent for
 //! `ping_timeout` is declared down. The numeric constants in the formulas are approximations: a
 //! test in flip-sim checks that the estimates stay close to a simulated cluster.
+//! `rules/lease/failover.rs` adds the wait for leases.
 
 use std::fmt;
 use std::time::Duration;
 
-use super::ItemStore;
-use super::{Config, Timing};
+use super::Timing;
 use crate::base::time::{format_duration, millis};
 
 /// The gains and costs of a cluster's timings. `sim::DetectionBench` measures the same values.
@@ -18,11 +18,10 @@ use crate::base::time::{format_duration, millis};
 pub struct TimingTradeoff {
     /// A server that is stopped, starved or cut off for less than this keeps its items.
     pub forgives: Duration,
-    /// Median time for which no server holds a dead server's items.
+    /// Median time for which no server holds a dead server's item, for the items that wait least.
     pub outage: Duration,
-    /// The median outage for items that are held under a lease (`"isolated": "drop"`), if there
-    /// are any. It may be longer than `outage`, because the dead server's lease has to expire
-    /// first.
+    /// The same for those items with a lease (`"isolated": "drop"`) that wait longest, if there are
+    /// any. The dead server's lease has to expire first, and then the item's `stop_timeout`.
     pub leased: Option<Duration>,
     /// Number of datagrams that each server sends per second while nothing happens.
     pub datagrams: f64,
@@ -58,27 +57,15 @@ impl Timing {
     }
 }
 
-impl<L: ItemStore> Config<L> {
-    /// Returns the gains and costs of this config's timings.
-    #[must_use]
-    pub fn timing_tradeoff(&self) -> TimingTradeoff {
-        let servers = self.named_servers();
-        let outage = self.timing.detection(servers);
-        let has_leases = self.systems.iter().any(|system| system.has_leases());
-
-        TimingTradeoff {
-            forgives: self.timing.ping_timeout,
-            outage,
-            leased: has_leases.then(|| outage.max(self.lease)),
-            datagrams: self.timing.datagrams(servers),
-        }
-    }
-}
-
-/// Formats an estimate. From 100 ms on, it is rounded to tens of milliseconds.
+/// Formats an estimate, rounded to tens of milliseconds from 100 ms on, and to hundreds from 1 s on.
 fn format_estimate(span: Duration) -> String {
     let ms = millis(span);
-    format_duration(Duration::from_millis(if ms < 100 { ms } else { (ms + 5) / 10 * 10 }))
+    let step = match ms {
+        ..100 => 1,
+        100..1000 => 10,
+        1000.. => 100,
+    };
+    format_duration(Duration::from_millis((ms + step / 2) / step * step))
 }
 
 impl fmt::Display for TimingTradeoff {
@@ -87,34 +74,9 @@ impl fmt::Display for TimingTradeoff {
         let outage = format_estimate(self.outage);
         write!(f, "a server loses its items after {silence} without a response")?;
         write!(f, "; failover takes about {outage}")?;
-        if let Some(leased) = self.leased {
-            write!(f, " ({} for \"drop\" items)", format_estimate(leased))?;
+        if let Some(leased) = self.leased.filter(|leased| *leased > self.outage) {
+            write!(f, " (up to {} for \"drop\" items)", format_estimate(leased))?;
         }
         write!(f, "; each server sends about {:.0} datagrams per second", self.datagrams)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::config::{IsolationPolicy, Profile};
-    use crate::testing;
-
-    #[test]
-    fn it_is_displayed_in_one_line() {
-        let mut config = testing::config("abc", "a");
-        config.timing = Profile::Balanced.timing(3);
-        let expected = "a server loses its items after 500 ms without a response; failover takes about \
-                        580 ms; each \
-                        server sends about 8 datagrams per second";
-        assert_eq!(config.timing_tradeoff().to_string(), expected);
-        config.systems[0].items = testing::items(1);
-        config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
-        config.lease = Duration::from_millis(1500);
-        assert!(
-            config.timing_tradeoff().to_string().contains(" (1.5 s for \"drop\" items);"),
-            "{}",
-            config.timing_tradeoff()
-        );
     }
 }

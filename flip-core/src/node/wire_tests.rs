@@ -553,7 +553,7 @@ fn a_wrong_key_is_hinted_at() {
     lan.power_off(3);
     lan.run(65 * SECOND);
     let hints = lan.hints(0);
-    assert!(hints.len() == 1 && hints[0].starts_with("d does not answer. Start it"), "{hints:?}");
+    assert!(hints.len() == 1 && hints[0].starts_with("d has not been seen yet. Start flip"), "{hints:?}");
 }
 
 /// Every kind of refusal occurs, and each check comes before the work of the next one.

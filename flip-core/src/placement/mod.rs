@@ -203,6 +203,12 @@ impl Model {
         !self.item_at(at).retired && self.allowed_servers(at).next().is_none()
     }
 
+    /// Returns whether flip has to serve an item now. It does not if the item is in a trial, was
+    /// removed, is stopped, or is allowed on no server.
+    pub(crate) fn needs_holder(&self, at: ItemRef) -> bool {
+        !(self.systems[at.system].trial || self.item_at(at).retired || self.is_unplaceable(at))
+    }
+
     /// Returns the items that have a property, in listed order.
     pub(crate) fn items_with(&self, property: ItemProperty) -> impl Iterator<Item = ItemRef> {
         let systems = self.systems.iter().enumerate();

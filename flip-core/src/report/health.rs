@@ -257,7 +257,7 @@ impl Status {
             return None;
         }
         // If no item has a holder, there is nothing to take over.
-        if self.items.iter().all(is_unheld) {
+        if self.items.iter().all(|item| item.parked || is_unheld(item)) {
             return None;
         }
 
@@ -283,9 +283,9 @@ fn describe_second_copy(item: &ItemStatus) -> Option<String> {
 fn member_problem(member: &MemberStatus) -> Option<String> {
     let id = &member.id;
     match member.state {
-        MemberState::Unknown => Some(format!("{id} has not been seen yet")),
         MemberState::Suspect => Some(format!("{id} does not answer")),
-        MemberState::Down => Some(format!("{id} is down")),
+        MemberState::Down if member.generation > 0 => Some(format!("{id} is down")),
+        MemberState::Unknown | MemberState::Down => Some(format!("{id} has not been seen yet")),
         MemberState::Up | MemberState::Left if member.config_differs => {
             Some(format!("{id} runs another config"))
         }

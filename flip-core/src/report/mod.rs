@@ -24,4 +24,5 @@ pub mod status;
 pub(crate) mod stop;
 pub(crate) mod summary;
 pub mod trial;
+mod waits;
 pub mod why;

@@ -269,6 +269,10 @@ mod tests {
         let killed = "a: watched 0-100, host 100-180, watched 180-1000, has 0-100, has 182-185\n \
                       b: watched 0-1000, lost 105-183, has 113-1000";
         assert_eq!(judged(killed, false), [(113, times(0, 67, 0), None)]);
+        // It has lost the address, and takes it again as soon as it has a quorum.
+        let retaken = "a: watched 0-100, host 100-120, watched 120-1000, blind 120-121, has 0-100, has 122-1000\n \
+                       b: watched 0-1000, lost 100-121, has 106-123";
+        assert_eq!(judged(retaken, false), [(100, times(6, 0, 0), None)]);
         // It is shut down gracefully, and the last look at the kernel was a little earlier.
         let stopped = "a: watched 0-100, host 100-180, watched 180-1000, has 0-100\n \
                        b: watched 0-1000, has 101-1000";

@@ -30,8 +30,11 @@ pub enum Headline {
     Healthy,
     /// There is no known fault, but an operator has paused some item.
     Paused,
-    /// There is no fault, but an operator has left some item without a standby.
-    NoStandby,
+    /// There is no fault, but an operator has frozen the cluster, so that a failover is at risk.
+    Frozen,
+    /// There is no fault, but an operator has left some item without a standby, or without the
+    /// votes to give it to one.
+    CannotFailOver,
     /// All items are served, and there is a fault.
     Degraded,
     /// The answering server has no quorum, so it does not know what is served.
@@ -47,7 +50,8 @@ impl Headline {
         match self {
             Self::Healthy => "healthy",
             Self::Paused => "paused",
-            Self::NoStandby => "healthy, no standby",
+            Self::Frozen => "healthy, frozen",
+            Self::CannotFailOver => "healthy, cannot fail over",
             Self::Degraded => "degraded",
             Self::Isolated => "isolated",
             Self::NotServed => "not served",
@@ -62,7 +66,7 @@ impl<'a> HealthSummary<'a> {
         let problems = status.problem_summary();
         let unserved: Vec<_> = status.items.iter().filter(|item| !item.is_served_or_exempt()).collect();
         let mut planned = status.exposed.iter().flatten().filter(|it| it.by == ExposureCause::Operator);
-        let lacks_standby = planned.clone().any(|exposed| !exposed.items.is_empty());
+        let is_exposed = planned.clone().any(|exposed| !exposed.items.is_empty());
 
         let headline = if !status.has_quorum {
             Headline::Isolated
@@ -70,8 +74,10 @@ impl<'a> HealthSummary<'a> {
             Headline::NotServed
         } else if problems.is_some() {
             Headline::Degraded
-        } else if lacks_standby {
-            Headline::NoStandby
+        } else if is_exposed && status.frozen.is_some() {
+            Headline::Frozen
+        } else if is_exposed {
+            Headline::CannotFailOver
         } else if planned.next().is_some() {
             Headline::Paused
         } else {
@@ -84,8 +90,12 @@ impl<'a> HealthSummary<'a> {
             !item.silent_on.is_empty() || item.holders.iter().any(|holder| holder.state == ItemState::Active)
         };
         let worst = unserved.iter().min_by_key(|item| has_holder(item)).filter(|_| status.has_quorum);
-        let remedy = worst
-            .map(|item| format!("`flip why {}` shows what fails on each server", shell_operand(&item.item)));
+        let remedy = worst.map(|item| {
+            let is_on_its_way = item.unclean_on.is_none()
+                && item.wanted.iter().any(|server| !item.unhealthy_on.contains(server));
+            let what = if is_on_its_way { "what it waits for" } else { "what fails on each server" };
+            format!("`flip why {}` shows {what}", shell_operand(&item.item))
+        });
 
         Self {
             level: status.level(),

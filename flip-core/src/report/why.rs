@@ -383,6 +383,36 @@ pub enum WaitReason {
         /// That server.
         on: String,
     },
+    /// Its former holder is silent. The voters wait for the end of that server's lease, and of the
+    /// item's `stop_timeout`.
+    FormerHolder {
+        /// Id of the former holder.
+        from: String,
+        /// Id of the successor.
+        to: String,
+        /// Time until the voters grant the lease, ms.
+        in_ms: u64,
+    },
+    /// An item that an edit has removed or changed may still have one of its addresses.
+    FormerLease {
+        /// The server that may still have the address.
+        on: String,
+    },
+    /// There is no quorum, and the holder answers and keeps it by a different config.
+    KeptWithoutQuorum {
+        /// Id of the holder.
+        holder: String,
+    },
+    /// The answering node has been away, and first asks whether it was drained meanwhile.
+    CatchingUp {
+        /// Id of the holder, which keeps the item until then.
+        holder: String,
+    },
+    /// It is new, and waits until the items of its system are distributed.
+    FirstHome {
+        /// The longest time that this may still take, ms.
+        in_ms: u64,
+    },
     /// A reason that was added in a later release of flip.
     #[serde(other)]
     Other,

@@ -9,7 +9,7 @@ use super::world_event::WorldEvent;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::{IsolationPolicy, ReleaseMechanism};
-use crate::rules::lease::quarantine_duration;
+use crate::rules::lease::{promise_duration, quarantine_duration, wait_after_renewal};
 use crate::rules::view::Liveness;
 
 /// A verdict in flight to a server.
@@ -103,8 +103,14 @@ impl SimWorld {
     /// Under a lease, earlier promises run out, or voters that have just started stay silent. Then
     /// the item is claimed.
     fn held_again_within(&self, item: usize) -> Duration {
-        let leased = self.things[item].policy == IsolationPolicy::Drop;
-        let lease = if leased { quarantine_duration(self.lease) + self.lease / 16 } else { Duration::ZERO };
+        let WorldItem { policy, stop_period, .. } = self.things[item];
+        let quarantine_margin = quarantine_duration(self.lease) - promise_duration(self.lease);
+        let lease = match policy {
+            IsolationPolicy::Drop => {
+                wait_after_renewal(self.lease, stop_period) + quarantine_margin + self.lease / 16
+            }
+            IsolationPolicy::Keep | IsolationPolicy::Take => Duration::ZERO,
+        };
         lease + self.checker.patience() + Duration::from_secs(2)
     }
 

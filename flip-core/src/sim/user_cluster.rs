@@ -1,9 +1,10 @@
 //! Runs a user's own cluster through one fault, for `flip simulate`.
 
+use std::ops::Range;
 use std::time::Duration;
 
-use rand::SeedableRng;
 use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use serde_json::{Map, Value};
 
 use super::catalog::SimCatalogs;
@@ -15,15 +16,16 @@ use super::protocol::SimProtocol;
 use super::resolver::with_addresses;
 use super::run::{SimOutcome, play, run_config};
 use super::swarm::schedule;
+use crate::base::time::millis;
 use crate::catalog::FileLayer;
 use crate::config::Config;
 use crate::lifecycle::ServerFile;
 
-/// When the fault begins.
-const FAULT_START_MS: u64 = 1_000;
+/// When the fault begins. The time until the next ping or renewal has to differ between the seeds.
+const FAULT_START_MS: Range<u64> = 1_000..2_000;
 /// The longest that a fault lasts.
 const MAX_FAULT_MS: u64 = 30_000;
-/// How long the cluster is watched after the fault.
+/// How long the cluster is watched after the fault, and after the wait for leases.
 const OBSERVATION_MS: u64 = 15_000;
 
 /// The largest cluster that is simulated with faults on single links.
@@ -89,10 +91,12 @@ pub fn draw(config: &Config, kind: &str, seed: u64) -> Option<SimCase> {
             break fault;
         }
     };
-    plan.length_ms = FAULT_START_MS + fault.millis() + OBSERVATION_MS;
+    let lease_wait_ms = millis(config.timing_tradeoff().leased.unwrap_or_default());
+    let at_ms = rng.random_range(FAULT_START_MS);
+    plan.length_ms = at_ms + fault.millis() + lease_wait_ms + OBSERVATION_MS;
     let unwitnessed = (servers == 2).then(|| behind_the_cut(&fault)).flatten();
     let faults = [Some(fault), unwitnessed].into_iter().flatten();
-    let faults = faults.map(|fault| ScheduledFault { at_ms: FAULT_START_MS, fault }).collect();
+    let faults = faults.map(|fault| ScheduledFault { at_ms, fault }).collect();
     plan.cipher = true;
     Some(SimCase { about: String::new(), seed, plan, faults })
 }

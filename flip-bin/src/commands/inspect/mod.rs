@@ -63,7 +63,7 @@ pub fn why(args: &WhyArgs) -> Outcome {
     let status: Status = parse_response(&line)?;
     let details = ItemDetails::fetch(&client, &line);
 
-    let mut text = explain::render(&why);
+    let mut text = explain::render(&why, args.verbose);
     if details.modes.get(&why.system, &why.item) == ItemMode::Stopped {
         // All else would only say that no server may have it.
         text = explain::render_stopped(&why);

@@ -95,7 +95,7 @@ fn outages_table(full: &FullOutageReport, is_trial: bool) -> Vec<Vec<TableCell>>
         let observations = if !outage.saw.is_empty() {
             outage.saw.join(", ")
         } else if report.missing.is_empty() {
-            "all servers were healthy".to_owned()
+            "all servers were up".to_owned()
         } else {
             "no cause found in the available records".to_owned()
         };

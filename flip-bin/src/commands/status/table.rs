@@ -74,10 +74,12 @@ pub fn render(status: &Status, details: &ItemDetails, age: Duration, colour: boo
         write_hints(&mut out, status, colour);
     }
 
-    if let Some(catalog) = &status.catalog
-        && (verbose || !catalog.complete)
-    {
-        let _ = writeln!(out, "\n{}", describe_catalog(catalog));
+    match &status.catalog {
+        Some(catalog) if verbose => out += &format!("\n{}\n", describe_catalog(catalog)),
+        Some(catalog) if !catalog.complete => {
+            out += "\nthis server refuses changes of the config until it has heard from the others\n";
+        }
+        _ => {}
     }
     if verbose && let Some(fence) = &status.fence {
         let _ = writeln!(out, "\nfencing of leased addresses: {fence}");
@@ -94,6 +96,9 @@ fn write_summary(out: &mut String, status: &Status, details: &ItemDetails, colou
     let verdict = colourize(summary.headline.text(), Some(headline_style(summary.headline)), colour);
     let quorum = if status.has_quorum {
         format!("quorum {}", status.quorum)
+    } else if status.live >= status.quorum {
+        // Numbers would not explain it: one of a pair also needs its witness.
+        "NO QUORUM".to_owned()
     } else {
         format!("NO QUORUM (needs {})", status.quorum)
     };
@@ -119,14 +124,15 @@ fn write_summary(out: &mut String, status: &Status, details: &ItemDetails, colou
 pub const fn headline_style(headline: Headline) -> &'static str {
     match headline {
         Headline::Healthy => GREEN,
-        Headline::Paused | Headline::NoStandby | Headline::Degraded => YELLOW,
+        Headline::Paused | Headline::Frozen | Headline::CannotFailOver | Headline::Degraded => YELLOW,
         Headline::Isolated | Headline::NotServed => RED,
     }
 }
 
 /// Returns whether a member is a reason to show the table of members of a healthy cluster.
 fn is_notable(member: &MemberStatus) -> bool {
-    member.state != MemberState::Up || member.drained || member.older_release || !member.inactive.is_empty()
+    let has_remark = member.drained || member.older_release || !member.inactive.is_empty();
+    member.state != MemberState::Up || has_remark || !member.troubles.is_empty()
 }
 
 fn describe_level(summary: &HealthSummary, are_all_watched: bool, colour: bool) -> String {

@@ -241,7 +241,7 @@ fn send_request(client: &ApiClient, request: &TopRequest) -> Result<TopMessage, 
     let path = match request {
         TopRequest::Why { system, item } => {
             let why = inspect::explain_item(client, &format!("{system}/{item}"))?;
-            return Ok(TopMessage::Why { title: format!("why {item}"), text: explain::render(&why) });
+            return Ok(TopMessage::Why { title: format!("why {item}"), text: explain::render(&why, false) });
         }
         TopRequest::Item { action, item } => {
             let response = client.post_patiently(&format!("/v1/{action}/{}", percent_encode(item)), None)?;

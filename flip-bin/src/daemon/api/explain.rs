@@ -50,7 +50,7 @@ pub async fn why(
 ) -> ApiResult {
     let why = async { api.node.why(&item).await.map(|why| role.redacted(why)) };
     if format.text {
-        return Ok(explain::render(&with_timeout(NODE_RESPONSE_TIMEOUT, why).await?).into_response());
+        return Ok(explain::render(&with_timeout(NODE_RESPONSE_TIMEOUT, why).await?, false).into_response());
     }
     query_response(why).await
 }

@@ -1,5 +1,5 @@
-//! Routes that stop, start, restart, pause and resume one item, and that list the resources of
-//! services.
+//! Routes that stop, start, restart, pause and resume one item, and that report on the resources and
+//! stops of services.
 
 use axum::Extension;
 use axum::extract::State;
@@ -14,7 +14,7 @@ use super::commands::command_response;
 use super::error::{ApiError, ApiResult, ErrorResponses};
 use super::json::{self, PathName, QueryParams};
 use crate::daemon::item_commands::ItemCommands;
-use crate::shared::api::{CommandResponse, ResourcesResponse};
+use crate::shared::api::{CommandResponse, ResourcesResponse, StopsResponse};
 
 fn commands(api: &ApiState) -> Result<&ItemCommands, ApiError> {
     let why = "the federation does not run items itself; send this to the site that has the item";
@@ -95,4 +95,14 @@ pub async fn restart(
 )]
 pub async fn resources(State(api): State<ApiState>, Extension(role): Extension<ClientRole>) -> ApiResult {
     Ok(json::response(&role.redacted(commands(&api)?.resources().await)))
+}
+
+/// How long the items with a `stop_timeout` have last taken to stop on a server.
+#[utoipa::path(
+    get, path = "/v1/stops/{server}", tag = "look",
+    params(("server" = String, Path, description = "The server's id.")),
+    responses((status = 200, body = StopsResponse, description = "the stops"), ErrorResponses),
+)]
+pub async fn stops(State(api): State<ApiState>, PathName(server): PathName) -> ApiResult {
+    Ok(json::response(&commands(&api)?.stops(&server).await.map_err(CommandError::Refused)?))
 }

@@ -221,6 +221,7 @@ fn documented_routes() -> OpenApiRouter<ApiState> {
         .routes(routes!(status::items))
         .routes(routes!(status::item))
         .routes(routes!(item_commands::resources))
+        .routes(routes!(item_commands::stops))
         .routes(routes!(status::systems))
         .routes(routes!(events::events))
         .routes(routes!(page::page))

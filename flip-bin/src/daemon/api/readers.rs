@@ -18,7 +18,7 @@ use crate::shared::api::ResourcesResponse;
 
 /// The routes for readers, each with all paths below it. Any other route needs full rights. The
 /// cost selects the queue in which a reader's request waits.
-const READER_ROUTES: [(&str, RequestCost); 20] = [
+const READER_ROUTES: [(&str, RequestCost); 21] = [
     ("/", RequestCost::Free),
     ("/openapi.json", RequestCost::Free),
     ("/version", RequestCost::Free),
@@ -38,6 +38,7 @@ const READER_ROUTES: [(&str, RequestCost); 20] = [
     ("/endpoints", RequestCost::Loop),
     ("/v1/outages", RequestCost::Peers),
     ("/v1/resources", RequestCost::Peers),
+    ("/v1/stops", RequestCost::Peers),
     ("/v1/sites", RequestCost::Peers),
 ];
 

@@ -35,8 +35,8 @@ use crate::shared::api::ItemModes;
 pub struct StatusResponse<'a> {
     /// Whether the items are served, and would be after one more failure.
     level: HealthLevel,
-    /// The worst condition, with which `summary` begins: `healthy`, `paused`,
-    /// `healthy, no standby`, `degraded`, `isolated` or `not served`.
+    /// The worst condition, with which `summary` begins: `healthy`, `paused`, `healthy, frozen`,
+    /// `healthy, cannot fail over`, `degraded`, `isolated` or `not served`.
     headline: &'static str,
     /// The items that no server is known to serve, each as `system/item`.
     unserved: Vec<String>,

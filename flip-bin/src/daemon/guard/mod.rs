@@ -214,6 +214,11 @@ impl HookGuard {
         failure.or_else(|| state.slow_downs.problem(config))
     }
 
+    /// Says for each item with a `stop_timeout` how its last stop here fits that, by `system/item`.
+    pub fn describe_last_stops(&self, config: &Config) -> BTreeMap<String, String> {
+        lock(&self.0).slow_downs.describe_last_stops(config)
+    }
+
     /// Ends the heartbeats, and waits until the files are up to date. Call it when the node has left.
     pub async fn finish(&self) {
         let written = {

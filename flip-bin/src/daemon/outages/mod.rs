@@ -11,7 +11,7 @@
 //! | `Asks`, `Silent` | an item | this server pinged the address; the pings got no reply |
 //! | `Lost` | a server | that server was declared down |
 //! | `Blind` | empty | this server had no quorum or was stalled, so it may have missed something |
-//! | `Blind` | an item | the item was not in the config yet |
+//! | `Blind` | an item | the item was not in the config yet, or was stopped |
 //! | `Watched` | empty | the daemon was running |
 //! | `Watched` | a `PeerObservation` | a fact about a server, such as that it left |
 //!
@@ -152,6 +152,7 @@ impl OutageRecorder {
     /// removed in between are recorded as such.
     pub async fn run(self, mut item_names: BTreeSet<String>) {
         let mut recorded_members = recorded_member_ids(&self.node.config());
+        let mut server_ids = BTreeSet::new();
         loop {
             let config = self.node.config();
             let at = self.clock.now();
@@ -171,11 +172,38 @@ impl OutageRecorder {
                 self.set_span_open(SpanKind::Watched, &subject, recorded_members.contains(id), at);
             }
 
+            // A server that was removed explains no later outage.
+            let before = std::mem::replace(&mut server_ids, listed_server_ids(&config));
+            for id in before.difference(&server_ids) {
+                self.close_span(SpanKind::Watched, &PeerObservation::NeverSeen.subject_for(id), at);
+            }
+
+            // The pings end with a trial. Their last result would hide each later outage.
+            for item in items.iter().filter(|item| !item.trial) {
+                self.close_span(SpanKind::Asks, &item.name, at);
+                self.close_span(SpanKind::Silent, &item.name, at);
+            }
+
             let _probes = self.spawn_probes(&items);
+            let record = async {
+                tokio::join!(self.record_stopped_items(&items), self.watch_kernel_addresses(&items))
+            };
             tokio::select! {
                 () = self.config_changed.notified() => {}
-                () = self.watch_kernel_addresses(&items), if !items.is_empty() => {}
+                _ = record, if !items.is_empty() => {}
             }
+        }
+    }
+
+    /// Records which of these items need no holder now, so that their absence is no outage.
+    async fn record_stopped_items(&self, items: &[WatchedItem]) {
+        let Some(status) = self.node.abridged_status().await else { return };
+        // Another tool has to serve an item that is in a trial.
+        let exempt = status.items.iter().filter(|item| !item.needs_holder() && !item.trial && !item.both);
+        let exempt: BTreeSet<_> = exempt.map(|item| format!("{}/{}", item.system, item.item)).collect();
+
+        for item in items {
+            self.set_span_open(SpanKind::Blind, &item.name, exempt.contains(&item.name), self.clock.now());
         }
     }
 
@@ -238,6 +266,10 @@ impl OutageRecorder {
     fn set_span_open(&self, what: SpanKind, item: &str, is_open: bool, at: u64) {
         lock(&self.log).set_span_open(what, item, is_open, at);
     }
+}
+
+fn listed_server_ids(config: &Config) -> BTreeSet<String> {
+    config.servers.iter().filter(|server| !server.retired).map(|server| server.id.clone()).collect()
 }
 
 /// Returns the ids of the servers that may hold an address, and the id of this server.

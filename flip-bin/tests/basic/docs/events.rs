@@ -261,7 +261,7 @@ fn the_page_of_events_is_current() {
          check or an address\n\
          that has moved. This page lists all kinds of events and their fields, for those who read the \
          log or process it\n\
-         with a program. The log, [`flip events`](commands.md#flip-events) and the \
+         with a program. The log of `--log json`, [`flip events`](commands.md#flip-events) and the \
          [API](api.md#get-v1events) show the\n\
          same events.\n\n\
          `flip events --json` prints one event on each line. In this one, web1 and web3 have agreed \

@@ -141,7 +141,7 @@ fn another_member_confirms_who_answers() {
         cluster.wait_for(n, TIMEOUT, confirmed).unwrap();
     }
     cluster.flip(0, &["status"]).prints("announced, confirmed by h");
-    until_logged(&cluster, &[0], &["announcement confirmed"], TIMEOUT);
+    cluster.flip(0, &["events"]).prints("announcement confirmed");
     // After a failover, a member that is up confirms the address as well.
     cluster.lab().cut(0).unwrap();
     cluster.wait_settled_among(&[1, 2], TIMEOUT).unwrap();

@@ -252,7 +252,7 @@ fn what_a_daemon_releases_at_its_end_is_in_its_record() {
 fn a_paused_server_announces_what_another_server_had_meanwhile() {
     let dir = tempfile::tempdir().unwrap();
     let test = format!("test ! -e {}/$FLIP_NODE", dir.path().display());
-    let spec = ClusterSpec::new(2, 1, "fast");
+    let spec = ClusterSpec { args: vec!["--log=json".to_owned()], ..ClusterSpec::new(2, 1, "fast") };
     let mut config = spec.config();
     config["quorum"] = json!(1);
     config["cluster"]["system"]["ip"]["checks"] =

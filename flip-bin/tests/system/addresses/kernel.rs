@@ -73,7 +73,7 @@ fn why(status: &Status) -> Option<&str> {
 
 fn assert_nobody_fell(cluster: &Cluster) {
     for n in 0..3 {
-        assert!(!cluster.log(n).contains("member is down"), "h{n}:\n{}", cluster.log(n));
+        assert!(!cluster.log(n).contains(" is down: it does not answer"), "h{n}:\n{}", cluster.log(n));
     }
 }
 

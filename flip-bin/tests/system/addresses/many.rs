@@ -69,7 +69,9 @@ fn a_member_that_comes_back_raises_no_storm() {
         "announce_rate": RATE,
         "notify": [],
     });
-    let mut cluster = start(ClusterSpec::new(3, 0, "fast"), COUNT, &quiet, flip()).unwrap();
+    // The log for people has no announcements.
+    let spec = ClusterSpec { args: vec!["--log=json".to_owned()], ..ClusterSpec::new(3, 0, "fast") };
+    let mut cluster = start(spec, COUNT, &quiet, flip()).unwrap();
     cluster.wait_healthy(TIMEOUT).unwrap();
     let tap = cluster.lab().tap(Who::Client).unwrap();
     let is_vip = |frame: &[u8]| {

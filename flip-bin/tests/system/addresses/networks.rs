@@ -93,7 +93,10 @@ fn a_network_fails_and_no_address_moves() {
     });
     for host in 0..HOSTS {
         let log = cluster.log(host);
-        assert!(!log.contains("member is down"), "the second network carries everything\n{log}");
+        assert!(
+            !log.contains(" is down: it does not answer"),
+            "the second network carries everything\n{log}"
+        );
     }
     run(&cluster, Who::Bridge, "nft", &["delete table bridge guard"]);
     until("it works again", TIMEOUT, said, || !said().contains("no packets arrive from"));
@@ -122,5 +125,8 @@ fn a_server_behind_a_firewall_without_udp_is_a_member() {
     let log = cluster.log(0);
     run(&cluster, Who::Host(1), "nft", &["delete table inet guard"]);
     until("UDP is enough again", TIMEOUT, said, || !said().contains("UDP"));
-    assert_eq!(cluster.log(0).matches("member is down").count(), log.matches("member is down").count());
+    assert_eq!(
+        cluster.log(0).matches(" is down: it does not answer").count(),
+        log.matches(" is down: it does not answer").count()
+    );
 }

@@ -61,6 +61,7 @@ const ALL: &[(&str, &str)] = &[
     ("POST", "/v1/pause/{item}"),
     ("POST", "/v1/resume/{item}"),
     ("GET", "/v1/resources"),
+    ("GET", "/v1/stops/{server}"),
     ("POST", "/v1/announce/{item}"),
     ("POST", "/v1/announce"),
     ("POST", "/v1/reload"),

@@ -120,7 +120,7 @@ fn items_are_only_where_they_may_be() {
 fn items_come_change_move_and_go_by_command() {
     let local = three();
     let said = done(&local, 0, &["item", "add", "items", "z"]);
-    assert!(said.starts_with("item items/z added (saved on "), "{said}");
+    assert!(said.starts_with("item items/z added"), "{said}");
     everywhere(&local, |status| status.healthy() && active(status, "z").len() == 1);
     done(&local, 1, &["item", "add", "items", r#"{"name": "w", "isolated": "take"}"#]);
     everywhere(&local, |status| {

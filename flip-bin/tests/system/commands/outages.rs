@@ -61,11 +61,11 @@ fn the_death_of_a_holder_counts_and_its_time_of_service_does_not() {
     let served = LONG.as_millis() as u64 - TOLERANCE;
     assert!(compare(&cluster, "dead", missed) >= served);
 
-    // The log counts from the same time. Only its end is a little later: after the whole hook.
+    // The event counts from the same time. Only its end is a little later: after the whole hook.
     let full: FullOutageReport =
         serde_json::from_str(&cluster.flip(1, &["outages", "--json"]).ok().stdout).unwrap();
-    let log = cluster.log(1);
-    let takeover = log.lines().rfind(|line| line.contains("item is active here")).unwrap();
+    let events = cluster.flip(1, &["events"]).ok().stdout;
+    let takeover = events.lines().rfind(|line| line.contains("item is active here")).unwrap();
     let logged: f64 = takeover.split("after_ms=").nth(1).unwrap().split(' ').next().unwrap().parse().unwrap();
     let reported = full.report.outages[0].had.nobody_ms;
     assert!(reported.abs_diff(logged as u64) < reported / 5, "{reported} ms, but: {takeover}");

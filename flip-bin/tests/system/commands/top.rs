@@ -79,7 +79,7 @@ fn the_cluster_is_seen_and_steered_on_a_terminal() {
         terminal.keys(&key[..1]);
         terminal.until("the choice", &["mail"]);
         terminal.keys(&key[1..]);
-        terminal.until("what the daemon says", &["saved on"]);
+        terminal.until("what the daemon says", &[&format!("mail moves to {to}")]);
         let there = |line: &str| {
             let words: Vec<_> = line.split_whitespace().take(4).collect();
             words == ["items", "mail", to, "active"]

@@ -68,8 +68,8 @@ fn a_cluster_that_could_not_lose_a_server_is_not_healthy() {
     status_says(&local, 1, &format!("\nbecause x and y are on a, with no standby {reasons}\n"));
     // y has come here, because its service was ill and not its server.
     let log = local.log(0);
-    let came = log.lines().find(|line| line.contains("is active here") && line.contains("item=\"y\""));
-    assert!(came.is_some_and(|line| line.contains("cause=\"health_check\"")), "{log}");
+    let came = log.lines().find(|line| line.contains("a has taken y from b"));
+    assert!(came.is_some_and(|line| line.ends_with("(health_check)")), "{log}");
     let status = local.flip(0, &["status"]).stdout;
     let rows: Vec<_> = status.lines().filter(|line| line.contains("failing")).collect();
     assert_eq!(rows.len(), 2, "one line for each server with trouble:\n{status}");
@@ -101,7 +101,7 @@ fn a_cluster_that_could_not_lose_a_server_is_not_healthy() {
         0,
         &format!("\nif one more server dies: x and y are on a, with no standby {reasons}\n"),
     );
-    status_says(&local, 0, "healthy, no standby: 3 of 3");
+    status_says(&local, 0, "healthy, cannot fail over: 3 of 3");
     nagios_says(&local, 1, "FLIP WARNING: x and y are on a, with no standby");
 
     // Nobody takes over what nobody could have, so there is no word about that.
@@ -171,13 +171,8 @@ fn the_log_alone_explains_a_failover() {
     // z was on c, and one of the others takes it.
     until_ok("the takeover in the log", TIMEOUT, || {
         let log = local.log(0) + &local.log(1);
-        let taken = |line: &&str| line.contains("item is active here") && line.contains("item=\"z\"");
-        let line = log.lines().find(taken).ok_or("nobody has taken z")?;
-        let time = line.split("after_ms=").nth(1).and_then(|rest| rest.split(' ').next());
-        let time: f64 = time.and_then(|time| time.parse().ok()).ok_or("no time")?;
-        assert!(time > 0.0 && time < 30_000.0, "{line}");
-        assert!(line.contains("cause=\"failover\""), "{line}");
-        Ok::<_, String>(())
+        let is_told = log.contains("c is down") && log.contains(" has taken z from c, after ");
+        if is_told { Ok(()) } else { Err(log) }
     });
 }
 
@@ -209,5 +204,5 @@ fn a_sick_former_primary_that_answers_once_gets_nothing_back() {
     local.until_all(3, TIMEOUT, |status| {
         status.items[0].wanted == ["b"] && status.items[0].unhealthy_on == ["a", "c"]
     });
-    assert_eq!(local.log(0).matches("item is active here").count(), 1, "{}", local.log(0));
+    assert_eq!(local.log(0).matches("a has taken x").count(), 1, "{}", local.log(0));
 }

@@ -92,6 +92,9 @@ impl<L: ItemStore> Config<L> {
     fn reason_for_scripts(&self, server: usize) -> Option<String> {
         for system in self.systems_of(server) {
             if let Some(script) = any_script_of(system) {
+                if system.hooks.runs_groups {
+                    return Some(format!("system {} starts and stops services", system.name));
+                }
                 let what = if is_program(script) { "program" } else { "script" };
                 return Some(format!("system {} runs the {what} {script}", system.name));
             }

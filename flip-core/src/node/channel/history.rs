@@ -54,11 +54,13 @@ impl OperatorHistory {
         self.moves.push_back(moved);
     }
 
-    /// Returns whether an item has come to a server in one of the last moves, and has not left it.
+    /// Returns whether an item has come to a server in one of the last moves, and has neither left
+    /// it nor come to another one.
     pub(crate) fn has_stayed(&self, item: ItemId, server: ServerHash) -> bool {
-        let mut recent = self.moves.iter().rev().take(MAX_SEARCHED_MOVES);
-        let last = recent.find(|moved| moved.item == item && moved.server == server);
-        last.is_some_and(|moved| moved.kind == MoveKind::Came)
+        let recent = self.moves.iter().rev().take(MAX_SEARCHED_MOVES);
+        let mut relevant = recent
+            .filter(|moved| moved.item == item && (moved.server == server || moved.kind == MoveKind::Came));
+        relevant.next().is_some_and(|moved| moved.server == server && moved.kind == MoveKind::Came)
     }
 
     /// Records a voter's answer to a claim. `refuses` is the time for which it refuses; none if it

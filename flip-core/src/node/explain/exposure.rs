@@ -146,7 +146,9 @@ impl Observer<'_> {
             self.items.fitness.may_fail_checks_as_standby(self.base, &self.items.table, *server, at)
         });
         if may_be_expected_failure && let Some((_, last)) = by_server.last_mut() {
-            last.push_str(r#"; if this is expected on a standby, set "passes_on": "one" in the check"#);
+            last.push_str(
+                r#"; if this is expected on a standby, set "passes_on" in the check (docs/checks.md)"#,
+            );
         }
         ExposureReasons { cause, lacks_votes: exposed.because == TakeoverBlocker::Quorum, by_server }
     }

@@ -24,9 +24,9 @@ pub struct Gauges {
     pub items: Vec<BTreeMap<ItemState, usize>>,
     /// Number of items in the config.
     pub all_items: usize,
-    /// Number of items without a holder, according to the servers that are up. Items that a host
-    /// has outside of flip do not count. Items in a trial count neither here nor in the next two
-    /// fields.
+    /// Number of items without a holder, according to the servers that are up. Items that are
+    /// stopped, or that a host has outside of flip, do not count. Items in a trial count neither
+    /// here nor in the next two fields.
     pub unheld: usize,
     /// Number of items that more than one server holds, though only one should.
     pub held_twice: usize,
@@ -121,7 +121,11 @@ impl Observer<'_> {
         if system.trial {
             return;
         }
-        if holders == 0 && self.items.external_owner(self.base, at).is_none() {
+        // A program's item is allowed on no server while no member serves its system. Nobody has
+        // asked for that.
+        let needs_holder =
+            cx.config.needs_holder(at) || (system.is_embedded() && cx.has_no_eligible_server(at));
+        if holders == 0 && needs_holder && self.items.external_owner(self.base, at).is_none() {
             gauges.unheld += weight;
         }
         if holders > 1 && system.kind != SystemKind::Replicate {

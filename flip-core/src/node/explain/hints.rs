@@ -38,6 +38,7 @@ impl Observer<'_> {
         hints.extend(self.cluster.catalog_hints(self.base));
         hints.extend(self.copy_hints());
         hints.extend(self.unheld_hints());
+        hints.extend(self.failover_hints(now));
         hints.extend(self.reset_hint());
         hints.extend(self.former_definition_hint(now));
         hints.extend(self.ban_hints());
@@ -68,6 +69,12 @@ impl Observer<'_> {
             }
         }
         hints
+    }
+
+    /// Returns the hints about waits that are no fault: for the first quorum, and for the leases of
+    /// a dead server.
+    pub(crate) fn normal_waits(&self, now: Time) -> Vec<OperatorHint> {
+        self.first_quorum_hint().into_iter().chain(self.failover_hints(now)).collect()
     }
 
     /// Returns a hint for each server that may not take an item down before its lease ends.

@@ -18,6 +18,8 @@ pub(crate) mod spare_faults;
 mod standby;
 pub(crate) mod status;
 mod stops;
+#[cfg(test)]
+mod tests;
 mod waits;
 pub(crate) mod why;
 

@@ -55,6 +55,12 @@ impl Observer<'_> {
         last.iter().filter_map(|moved| self.summarize_move(moved, now)).collect()
     }
 
+    /// Returns the server that has had an item last, unless that is this one.
+    pub(crate) fn former_holder(&self, at: ItemRef) -> Option<usize> {
+        let cx = &self.base.cx;
+        cx.server_with(self.items.table.slot(at).last_holder?).filter(|server| *server != cx.config.me)
+    }
+
     /// Returns the server that died holding an item, unless a third server has had the item since.
     /// This node's own moves are skipped, so the answer stays the same after its takeover.
     pub(crate) fn last_dead_holder(&self, at: ItemRef) -> Option<usize> {

@@ -71,6 +71,7 @@ impl Observer<'_> {
     pub(crate) fn check_items_of(&self, status: &Status, now: Time) {
         for (at, item) in self.base.cx.item_refs().zip(&status.items) {
             assert_eq!(*item, self.item_status(at, now), "the item differs from the first of its class");
+            assert!(item.both || item.needs_holder() == self.base.cx.config.needs_holder(at), "{item:?}");
         }
     }
 }

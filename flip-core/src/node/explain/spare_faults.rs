@@ -53,8 +53,7 @@ impl Observer<'_> {
     fn possible_faults(&self, census: &Census) -> impl Iterator<Item = (usize, ItemRef)> {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         let irregular = census.examined().iter().copied().filter(|at| census.class_of(*at).is_none());
-        let managed =
-            irregular.filter(|at| !cx.config.systems[at.system].trial && !cx.config.item_at(*at).retired);
+        let managed = irregular.filter(|at| cx.config.needs_holder(*at));
 
         let is_ready = move |server: &usize| {
             (*server == cx.config.me || members.view.is_up(*server))

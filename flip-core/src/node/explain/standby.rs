@@ -136,14 +136,18 @@ impl Observer<'_> {
             Liveness::Down => Some(StandbyObstacle::fault("down")),
             // A long stop counts as a fault: the operator may have forgotten the server, or its
             // service does not start at boot.
-            Liveness::Left if self.base.cx.now.since(record.since) >= PLANNED_STOP_PERIOD => {
-                Some(StandbyObstacle::fault(
-                    "stopped over 15 minutes ago; on that server, run: systemctl enable --now flip",
-                ))
-            }
+            Liveness::Left if !self.is_stopped_as_planned(server) => Some(StandbyObstacle::fault(
+                "stopped over 15 minutes ago; on that server, run: systemctl enable --now flip",
+            )),
             Liveness::Left => Some(StandbyObstacle::planned("stopped")),
             Liveness::Up | Liveness::Unknown => None,
         }
+    }
+
+    /// Returns whether a server was stopped cleanly, and so recently that it is expected back.
+    pub(super) fn is_stopped_as_planned(&self, server: usize) -> bool {
+        let record = self.base.members.view.get(server);
+        record.life == Liveness::Left && self.base.cx.now.since(record.since) < PLANNED_STOP_PERIOD
     }
 
     /// Returns the problem that a server reported for an item or its system.

@@ -67,15 +67,9 @@ impl Observer<'_> {
             return None;
         }
 
-        let needed = cx.config.items_with(ItemProperty::Leased).filter(|at| self.should_have_holder(*at));
+        let needed = cx.config.items_with(ItemProperty::Leased).filter(|at| cx.config.needs_holder(*at));
         let left = millis(needed.map(|at| leases.wait_for_new_holder(cx, at, now)).max()?);
         (left > 0).then_some(left)
-    }
-
-    fn should_have_holder(&self, at: ItemRef) -> bool {
-        let config = &self.base.cx.config;
-        let is_exempt = config.item_at(at).retired || config.systems[at.system].trial;
-        !is_exempt && config.allowed_servers(at).next().is_some()
     }
 
     /// Returns the ids of the voters whose ballots to declare a server down count now.

@@ -1,9 +1,9 @@
-//! Says which stop an item waits for: that of an ended definition (R16), or its own after
-//! `flip item stop` (R18).
+//! Says which stop an item waits for: that on a holder which has died (R15), that of an ended
+//! definition (R16), or its own after `flip item stop` (R18).
 
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef};
-use crate::base::time::Time;
+use crate::base::time::{Time, millis};
 use crate::config::ItemMode;
 use crate::node::explain::Observer;
 use crate::node::items::base::LowerLayers;
@@ -18,6 +18,22 @@ pub(super) struct AwaitedStop {
 }
 
 impl Observer<'_> {
+    /// Returns the normal wait of a failover: the voters keep their promises to the former holder.
+    pub(super) fn failover_wait_reason(&self, at: ItemRef, now: Time) -> Option<WaitReason> {
+        let LowerLayers { cx, members, leases, .. } = self.base;
+        let &[successor] = self.items.assignment.assigned_holders(self.base, at) else { return None };
+        let holder = self.last_holder_if_silent(at).filter(|holder| *holder != successor)?;
+        if !self.base.needs_lease(at) || !members.has_quorum || self.is_active_on_reachable_server(at) {
+            return None;
+        }
+
+        let mut voters = cx.config.voters.clone();
+        voters.retain(|voter| *voter == cx.config.me || members.is_up_and_responsive(*voter));
+        let in_ms = millis(leases.wait_for_silent_holder(cx, at, holder, &voters, now));
+        let (from, to) = (cx.server_name(holder), cx.server_name(successor));
+        (in_ms > 0).then_some(WaitReason::FormerHolder { from, to, in_ms })
+    }
+
     /// Returns the other item that has to stop before this one may start.
     pub(super) fn awaited_stop(&self, at: ItemRef, now: Time) -> Option<AwaitedStop> {
         let LowerLayers { cx, leases, gossip, .. } = self.base;

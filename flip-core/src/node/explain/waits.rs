@@ -34,6 +34,8 @@ impl Observer<'_> {
 
         let is_misplaced = !not_yet_holding.is_empty() || !still_holding.is_empty();
         let mut waits = self.cluster_wait_reasons(at, assigned, is_misplaced);
+        let failover_wait = self.failover_wait_reason(at, now);
+        waits.extend(failover_wait.clone());
         waits.extend(self.stop_wait_reason(at, now));
         waits.extend(self.copy_wait_reasons(at));
         waits.extend(self.awaited_stop(at, now).map(|AwaitedStop { name, server, .. }| {
@@ -57,7 +59,7 @@ impl Observer<'_> {
                 waits.push(WaitReason::Notify { server: cx.server_name(server) });
             } else if server == cx.config.me {
                 self.add_local_wait_reasons(at, now, &mut waits);
-            } else if members.view.is_live(server) {
+            } else if members.view.is_live(server) && failover_wait.is_none() {
                 let state = self.items.table.state_on(self.base, server, at);
                 waits.push(WaitReason::NotYet { server: cx.server_name(server), state });
             }
@@ -190,14 +192,15 @@ impl Observer<'_> {
             AcquireBlocker::MissingFacts(server) => {
                 WaitReason::WordMissing { server: cx.server_name(server) }
             }
-            AcquireBlocker::KeptWithoutQuorum(holder)
-            | AcquireBlocker::KeptByOtherConfig(holder)
-            | AcquireBlocker::FormerLease(holder) => {
+            AcquireBlocker::KeptWithoutQuorum(holder) => {
+                WaitReason::KeptWithoutQuorum { holder: cx.server_name(holder) }
+            }
+            AcquireBlocker::KeptByOtherConfig(holder) => {
                 WaitReason::OtherConfig { holder: cx.server_name(holder) }
             }
-            AcquireBlocker::HolderPong(holder) | AcquireBlocker::MissingFlags(holder) => {
-                WaitReason::AsksHolder { holder: cx.server_name(holder) }
-            }
+            AcquireBlocker::FormerLease(server) => WaitReason::FormerLease { on: cx.server_name(server) },
+            AcquireBlocker::HolderPong(holder) => WaitReason::AsksHolder { holder: cx.server_name(holder) },
+            AcquireBlocker::MissingFlags(holder) => WaitReason::CatchingUp { holder: cx.server_name(holder) },
             AcquireBlocker::NotProvenBetter(holder) => {
                 WaitReason::Rechecking { holder: cx.server_name(holder) }
             }
@@ -205,7 +208,9 @@ impl Observer<'_> {
                 WaitReason::Releasing { from: cx.server_name(holder) }
             }
             AcquireBlocker::Probe(_) => self.probe_wait_reason(at, now)?,
-            AcquireBlocker::FirstHome { .. } => WaitReason::Settling,
+            AcquireBlocker::FirstHome { deadline } => {
+                WaitReason::FirstHome { in_ms: millis(deadline.since(now)) }
+            }
             AcquireBlocker::Notify => WaitReason::Notify { server: cx.server_name(cx.config.me) },
             // `wait_reasons` has named the other item.
             AcquireBlocker::FormerDefinition | AcquireBlocker::Lease
@@ -220,6 +225,8 @@ impl Observer<'_> {
                 WaitReason::ResourceProbe { on: cx.server_name(server) }
             }
             AcquireBlocker::OtherVersion => WaitReason::ReplacedSystem,
+            // `wait_reasons` has named the former holder.
+            AcquireBlocker::Lease if self.failover_wait_reason(at, now).is_some() => return None,
             AcquireBlocker::Lease => {
                 let lease = self.base.leases.explain(cx, at, now);
                 WaitReason::Lease { granted: lease.granted.len(), needed: lease.needed }

@@ -279,6 +279,24 @@ impl NodeLeases {
         self.wait_for_forgotten(cx, item.id, stop, now).max(self.voter.nothing_new_until().since(now))
     }
 
+    /// Returns how long it takes until enough of these `voters` grant an item that a silent `holder`
+    /// has had. A voter that has not refused this node is taken to have this node's own promise.
+    pub(crate) fn wait_for_silent_holder(
+        &self,
+        cx: &Ctx,
+        at: ItemRef,
+        holder: usize,
+        voters: &[usize],
+        now: Time,
+    ) -> Duration {
+        let own = self.voter.promise_left(cx.item_index.at(at), holder, now);
+        let refusal = |voter: &usize| cx.history.refused_for(cx.item_id(at), cx.hash_of(*voter), now);
+        let mut waits: Vec<_> = voters.iter().map(|voter| refusal(voter).unwrap_or(own)).collect();
+
+        waits.sort_unstable();
+        waits.get(self.holder.needed().saturating_sub(1)).copied().unwrap_or_default()
+    }
+
     /// Returns whether [`Self::wait_for_new_holder`] can be more than zero for any item.
     pub(crate) fn may_have_forgotten_promises(&self, now: Time) -> bool {
         let by_config = self.first_grant_at() + promise_duration(self.stops.longest_in_config);

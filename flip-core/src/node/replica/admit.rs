@@ -288,7 +288,8 @@ fn host_remarks(config: &Model, items: &[AffectedItem], answers: &Answers, is_dr
     let servers = precheck::possible_holders(config, items);
     let silent: Vec<_> = servers.iter().filter(|id| !answers.contains_key(*id)).map(String::as_str).collect();
     if is_dry_run && !silent.is_empty() {
-        remarks += &format!("; could not ask {} (down, or an older release)", join_first_names(&silent));
+        remarks +=
+            &format!("; could not ask {} (down, too slow, or an older release)", join_first_names(&silent));
     }
     remarks
 }

@@ -14,7 +14,7 @@
 //! After each input, `can_drop_leftovers` tells whether a leftover is no longer needed. If so,
 //! `apply_config` runs again. A retired server or item is a leftover that has left the config.
 
-mod difference;
+pub(crate) mod difference;
 mod leftovers;
 mod redefinitions;
 mod reindex;

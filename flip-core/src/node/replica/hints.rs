@@ -75,7 +75,10 @@ impl ReplicaManager {
             .take(MAX_HINTS_PER_KIND)
         {
             let system = &base.cx.config.systems[at.system];
-            hints.push(no_eligible_server_hint(&system.name, &system.items[at.item].name));
+            let has_members =
+                (0..base.cx.config.servers.len()).any(|it| base.cx.config.takes_part(it, at.system));
+            let hint = if has_members { no_eligible_server_hint } else { no_member_hint };
+            hints.push(hint(&system.name, &system.items[at.item].name));
         }
         hints.extend(dangling_reference_hints(replica));
 
@@ -172,6 +175,11 @@ fn unused_voter_hint(cx: &Ctx, server: usize) -> OperatorHint {
     let change = Map::from_iter([(VOTES.to_owned(), true.into())]);
     let command = Command::from_edits(vec![Edit::ChangeServer { id, change }], false);
     OperatorHint::new(problem).run(StepPrecondition::Wish("to let it vote".into()), command)
+}
+
+fn no_member_hint(system: &str, item: &str) -> OperatorHint {
+    OperatorHint::new(format!("no server may hold {item}: no server is a member of system {system}"))
+        .act(format!("add \"{system}\" to the `systems` of a server"))
 }
 
 fn no_eligible_server_hint(system: &str, item: &str) -> OperatorHint {

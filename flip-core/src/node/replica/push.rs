@@ -321,7 +321,7 @@ impl ReplicaManager {
                 Some(warning) => {
                     format!(" (saved on {acks} of {voters} voters){caveats}; warning: {warning}")
                 }
-                None => format!(" (saved on a majority of {voters} voters){caveats}"),
+                None => caveats.clone(),
             };
             // An operator's change of the voters is answered only when the voters have agreed on
             // it. Joining servers and this node's own requests do not wait for that.

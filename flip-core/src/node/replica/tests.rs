@@ -93,7 +93,7 @@ fn an_edit_is_everywhere_and_survives_the_power_cut_of_all() {
     cluster.run(SECOND);
     let message =
         cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
-    assert!(message.starts_with("item job/z set (saved on "), "{message}");
+    assert_eq!(message, "item job/z set");
     for at in 0..3 {
         assert_eq!(cluster.items(at), ["x", "y", "z"], "n{at}");
     }

@@ -81,11 +81,12 @@ impl VoterAgreement {
         }
 
         let unusable = self.unusable_voters(base, voters)?;
-        // The usual hint about a lost quorum has the right remedy if it can name all that are
-        // absent.
-        let is_ordinary_quorum_loss =
-            !base.members.has_quorum && set.is_settled() && unusable.removable == unusable.absent;
-        if unusable.absent.is_empty() || is_ordinary_quorum_loss {
+        // The usual hints have the right remedy if they can name all that are absent: that about a
+        // lost quorum, or that about a missing server where the quorum is below a majority.
+        let is_plain_absence = set.is_settled() && unusable.removable == unusable.absent;
+        let has_usual_hint =
+            is_plain_absence && (!base.members.has_quorum || unusable.with_new_disk.is_empty());
+        if unusable.absent.is_empty() || has_usual_hint {
             return None;
         }
         Some(unusable.into_hint(&cx.config, set.is_settled()))

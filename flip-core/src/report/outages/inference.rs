@@ -101,7 +101,14 @@ impl<'a> OutageEvidence<'a> {
     /// Extends to `limit` the items that a host which stayed up held at the end of `run`. An
     /// address is extended only if the daemon that started at `restart` still found it there.
     fn extend_until_restart(&mut self, run: &EvidenceSpan, restart: u64, limit: u64) {
-        let just_after_restart = restart..restart + CORRELATION_WINDOW_MS;
+        // With a quorum, the daemon may have added the address itself, as in a container that has
+        // lost its addresses but not its boot time.
+        let first_wait = self
+            .of_kind_for_server(EvidenceKind::NoQuorumOrStalled, run.server)
+            .find(|it| it.from == restart);
+        let first_quorum = first_wait.map_or(u64::MAX, |span| span.to);
+        let just_after_restart = restart..=first_quorum.min(restart + CORRELATION_WINDOW_MS - 1);
+
         for spans in self.item_spans.values_mut() {
             let was_address_found = spans.iter().any(|span| {
                 span.kind == EvidenceKind::HasAddress

@@ -23,6 +23,7 @@ mod by_slot;
 mod clock_drift;
 pub(crate) mod definitions;
 mod down_hook;
+mod failover;
 mod holder;
 mod item_index;
 mod kill_timer;
@@ -39,6 +40,7 @@ pub use down_hook::{
     lease_for_down,
 };
 pub(crate) use down_hook::{hook_release_margin, stop_period, timed_stop_margin};
+pub(crate) use failover::wait_after_renewal;
 pub use holder::{ClaimResponse, LeaseHolder};
 pub use item_index::ItemIndex;
 pub use kill_timer::{Deadline, KillSchedule, LeaseStatus};

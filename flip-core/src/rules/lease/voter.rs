@@ -18,7 +18,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::by_slot::BySlot;
-use super::{ClaimEpoch, promise_duration, quarantine_duration};
+use super::{ClaimEpoch, promise_duration, quarantine_duration, wait_after_renewal};
 use crate::base::id::ItemId;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
@@ -311,7 +311,7 @@ impl LeaseVoter {
         if sent > stop.named_at || length > stop.length {
             *stop = PromisedStop { length, named_at: sent.max(stop.named_at) };
         }
-        promised.until = promised.until.max(now + promise_duration(lease + stop.length));
+        promised.until = promised.until.max(now + wait_after_renewal(lease, stop.length));
     }
 
     /// Returns the longest time by which a renewal may extend a promise beyond the lease.
@@ -404,6 +404,12 @@ impl LeaseVoter {
     pub fn promised_to(&self, at: usize, now: Time) -> Option<usize> {
         let promised = self.promises[at].as_ref()?;
         (now < self.until(promised)).then_some(promised.to)
+    }
+
+    /// Returns for how much longer an item is promised to a node.
+    pub(crate) fn promise_left(&self, at: usize, to: usize, now: Time) -> Duration {
+        let promised = self.promises[at].filter(|promised| promised.to == to);
+        promised.map_or(Duration::ZERO, |promised| self.until(&promised).since(now))
     }
 
     /// Returns the claim of an item's last promise, which may have expired.

@@ -11,7 +11,7 @@ use super::{HOOK_TIMEOUT, MAX_START_TIME, MAX_STOP_TIME, POLL_INTERVAL, SECOND, 
 use crate::base::time::Time;
 use crate::interface::NodeInput;
 use crate::io::Command;
-use crate::rules::lease::{promise_duration, quarantine_duration};
+use crate::rules::lease::wait_after_renewal;
 use crate::sim::fleet::files::name_of;
 use crate::sim::fleet::{StopBehavior, unit_of};
 
@@ -153,7 +153,7 @@ impl ServicesRun {
         let config = self.fleet.machines[0].node.as_ref().expect("it is at rest").model();
         let wait = match task {
             Task::PowerCut => {
-                quarantine_duration(config.lease) + promise_duration(config.longest_stop_period())
+                wait_after_renewal(config.lease, config.longest_stop_period()) + Duration::from_secs(1)
             }
             _ => stop,
         };

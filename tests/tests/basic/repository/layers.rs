@@ -71,7 +71,7 @@ const FOLDERS: [Folder; 11] = [
             "link_compat shell",
             "status",
             "item_problems why",
-            "counters outages stop trial",
+            "counters outages stop trial waits",
             "record",
             "hint",
             "health",

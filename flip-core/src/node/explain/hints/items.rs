@@ -38,10 +38,7 @@ impl Observer<'_> {
             let has_server = !self.items.assignment.assigned_holders(self.base, at).is_empty()
                 || self.is_active_on_reachable_server(at);
             // An item with an external owner is not missing: a host has it outside of flip.
-            if cx.config.item_at(at).retired
-                || cx.config.item_at(at).mode == ItemMode::Stopped
-                || has_server
-                || self.items.external_owner(self.base, at).is_some()
+            if has_server || !cx.config.needs_holder(at) || self.items.external_owner(self.base, at).is_some()
             {
                 continue;
             }
@@ -53,6 +50,20 @@ impl Observer<'_> {
 
         let hints =
             unheld.iter().filter_map(|((system, servers), items)| self.unheld_hint(*system, servers, items));
+        hints.take(MAX_UNHELD_HINTS).collect()
+    }
+
+    /// Returns a hint for each item that waits for a dead holder's lease, which is no fault.
+    pub(super) fn failover_hints(&self, now: Time) -> Vec<OperatorHint> {
+        let LowerLayers { cx, members, .. } = self.base;
+        if cx.others().all(|server| members.view.is_live(server)) {
+            return Vec::new();
+        }
+
+        let hints = cx.config.items_with(ItemProperty::Leased).filter_map(|at| {
+            let wait = self.failover_wait_reason(at, now)?;
+            Some(OperatorHint::new(wait.describe(&cx.config.item_at(at).name, &cx.config.my().id)))
+        });
         hints.take(MAX_UNHELD_HINTS).collect()
     }
 
@@ -171,11 +182,6 @@ impl Observer<'_> {
     /// available.
     fn unheld_hint(&self, system: usize, candidates: &[usize], items: &[usize]) -> Option<OperatorHint> {
         let LowerLayers { cx, members, gossip, .. } = self.base;
-        if candidates.is_empty() {
-            // Another hint already reports items that the config allows on no server.
-            return None;
-        }
-
         let spec = &cx.config.systems[system];
         let names: Vec<_> = items.iter().map(|item| spec.items[*item].name.as_str()).collect();
         let up: Vec<_> = candidates.iter().copied().filter(|server| members.view.is_up(*server)).collect();
@@ -229,8 +235,8 @@ impl Observer<'_> {
         // If a server is gone for good, the operator can remove it. Each server gets a command of
         // its own, without `force` (the `false`), because voters are removed one at a time. Before
         // the last of these servers goes, the config must name another one for the items.
-        for id in down {
-            hint = hint.with_removal_step(&[id.to_owned()], false);
+        for server in servers.iter().filter(|server| !self.is_stopped_as_planned(**server)) {
+            hint = hint.with_removal_step(&[self.base.cx.server_name(*server)], false);
         }
         hint
     }

@@ -86,12 +86,8 @@ impl Observer<'_> {
             return Some(OperatorHint::new(problem).act(act));
         }
 
-        if self.is_at_first_start() {
-            let absent = join_first_names(&cx.ids(&members.unreachable_voters(cx)));
-            let problem = format!("no quorum yet: waiting for {absent}");
-            let port = cx.local_addr().port();
-            let act = format!("start flip there; if it runs, open UDP and TCP port {port} in the firewalls");
-            return Some(OperatorHint::new(problem).act(act));
+        if let Some(hint) = self.first_quorum_hint() {
+            return Some(hint);
         }
 
         let lost = cx.item_refs().filter(|at| !self.silent_holders(*at).is_empty());
@@ -106,13 +102,24 @@ impl Observer<'_> {
         Some(hint)
     }
 
-    /// Returns whether this server has never been part of a quorum, and the others may still be
+    /// Returns a hint if this server has had no quorum yet, while the others may still be booting or
     /// being installed. A forced removal would then begin a second cluster.
-    fn is_at_first_start(&self) -> bool {
+    pub(super) fn first_quorum_hint(&self) -> Option<OperatorHint> {
         let LowerLayers { cx, members, .. } = self.base;
-        !members.ever_had_quorum
-            && self.cluster.catalog().is_some_and(|catalog| !catalog.is_complete())
-            && cx.now.since(cx.started) < PLANNED_STOP_PERIOD
+        let is_new = self.cluster.catalog().is_some_and(|catalog| !catalog.is_complete());
+        let patience = if is_new { PLANNED_STOP_PERIOD } else { MISSING_SERVER_HINT_DELAY };
+        let absent = members.unreachable_voters(cx);
+        if members.ever_had_quorum || absent.is_empty() || cx.now.since(cx.started) >= patience {
+            return None;
+        }
+
+        Some(self.start_hint(format!("no quorum yet: waiting for {}", join_first_names(&cx.ids(&absent)))))
+    }
+
+    fn start_hint(&self, problem: String) -> OperatorHint {
+        let port = self.base.cx.local_addr().port();
+        let act = format!("start flip there; if it runs, open UDP and TCP port {port} in the firewalls");
+        OperatorHint::new(problem).act(act)
     }
 
     /// Returns the servers that last reported holding an item and are now unreachable. They still
@@ -139,9 +146,27 @@ impl Observer<'_> {
             return None;
         }
 
+        // Nobody wants to remove a server that is still being installed.
+        let is_new = |server: &usize| {
+            let record = members.view.get(*server);
+            record.generation == 0 && now.since(record.since) < PLANNED_STOP_PERIOD
+        };
+        if missing.iter().all(is_new) {
+            let verb = pluralize(missing.len(), "has", "have");
+            return Some(
+                self.start_hint(format!("{} {verb} not been seen yet", join_first_names(&cx.ids(&missing)))),
+            );
+        }
+
         let ids: Vec<String> = cx.ids(&missing).into_iter().map(str::to_owned).collect();
-        // The text has no prefix, and the suggested removal has no `--force`.
-        Some(OperatorHint::unreachable_servers("", &ids).with_removal_step(&ids, false))
+        let hint = OperatorHint::unreachable_servers("", &ids);
+        // The survivor of a pair has its quorum, but not the majority that a removal needs.
+        let needs_force = members.voter_change_refusal(cx).is_some();
+        Some(if needs_force {
+            hint.with_forced_removal_and_cost(&ids)
+        } else {
+            hint.with_removal_step(&ids, false)
+        })
     }
 
     fn is_missing(&self, server: usize, now: Time) -> bool {

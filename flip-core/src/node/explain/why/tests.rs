@@ -200,7 +200,7 @@ fn a_lease_that_is_refused_names_who_refuses_and_for_how_long() {
             let lease = why.lease.clone().unwrap();
             if !lease.refused.is_empty() {
                 assert!(
-                    why.waits.iter().any(|wait| matches!(wait, WaitReason::Lease { .. })),
+                    why.waits.iter().any(|wait| matches!(wait, WaitReason::FormerHolder { .. })),
                     "{:?}",
                     why.waits
                 );

@@ -125,5 +125,6 @@ fn an_item_that_was_missing_is_not_served_until_observe_finds_it() {
     cluster.run(MS(2500));
     assert_eq!(status(&cluster).level(), HealthLevel::Ok);
     let last_cause = |at: usize| cluster[at].moves(cluster.now).pop().unwrap().trigger;
-    assert_eq!((last_cause(0).as_deref(), last_cause(2)), (Some("drift"), None));
+    // For the others, nothing has moved since the start.
+    assert_eq!((last_cause(0).as_deref(), last_cause(2).as_deref()), (Some("drift"), Some("home")));
 }

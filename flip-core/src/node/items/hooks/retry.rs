@@ -90,6 +90,13 @@ impl Items {
     /// Runs the failed hooks of an item again at once, because an operator has fixed the cause.
     pub(crate) fn retry(&mut self, base: &mut LowerLayers, name: &str) -> Result<String, String> {
         let found = base.cx.items_called(name)?;
+        // The repairs of an item that works again would count against its next failure.
+        for at in &found {
+            if let Some(item) = self.table.item_mut_if_allocated(*at) {
+                item.drift.count = 0;
+            }
+        }
+
         let waiting: Vec<_> = found.iter().copied().filter(|at| self.awaits_retry(base, *at)).collect();
         if waiting.is_empty() {
             return Err(self.nothing_to_retry_error(base, name, &found));
@@ -100,7 +107,6 @@ impl Items {
             let item = self.table.item_mut(at);
             item.hooks.failures = 0;
             item.hooks.give_up_count = 0;
-            item.drift.count = 0;
             item.hooks.not_before = None;
             item.announcement.not_before = None;
             self.table.schedule(at);

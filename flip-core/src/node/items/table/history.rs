@@ -57,12 +57,24 @@ impl Items {
                 _ => continue,
             };
 
+            // A state that is news to this node may be old. This node cannot know why it began, or
+            // where the item was before.
+            let since = base.gossip.published_state(&base.members, server, *item).map(|(_, since)| since);
+            let happened_at = since.unwrap_or(base.cx.now);
+            let is_same_holder = kind == MoveKind::Came && base.cx.history.has_stayed(*item, peer);
+            if happened_at < base.cx.started || is_same_holder {
+                continue;
+            }
+            let is_witnessed = base.members.has_quorum && base.cx.now.since(happened_at) < REVISION_PERIOD;
+
             // Peers do not publish why they took an item, but every node decides the same cause.
+            // Without a former holder it is a start, or the peer has found the item on its host.
             let at = if kind == MoveKind::Came { base.cx.find_item(*item) } else { None };
-            let cause = at.map(|at| self.arrival_cause(base, at, server));
-            // Only the holder knows why it has started an item again that seemed to be running.
-            let trigger =
-                cause.filter(|cause| *cause != Reason::Home || !base.cx.history.has_stayed(*item, peer));
+            let trigger = at.and_then(|at| match self.table.slot(at).last_holder {
+                _ if is_witnessed => Some(self.arrival_cause(base, at, server)),
+                None => Some(Reason::Home),
+                Some(_) => None,
+            });
             let unexplained = at.filter(|_| trigger == Some(Reason::Failback));
 
             let was_drained = base.gossip.is_drained(&base.cx, server);
@@ -73,7 +85,7 @@ impl Items {
                 trigger,
                 unexplained_from: unexplained.and_then(|at| self.seeming_holder(base, at)),
                 was_drained,
-                at: base.cx.now,
+                at: happened_at,
             });
         }
     }

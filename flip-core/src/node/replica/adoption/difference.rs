@@ -8,6 +8,9 @@ use crate::node::items::host::host_items::abbreviated_list;
 /// Largest number of names of one kind in a description.
 const MAX_LISTED_NAMES: usize = 4;
 
+/// The description of a config in which only settings differ, or the places of items.
+pub const NO_DIFFERENCE: &str = "it has the same servers and items";
+
 /// Describes the difference between two configs for the operator.
 pub(super) fn describe_difference(old: &Model, new: &Model) -> String {
     let mut parts = Vec::new();
@@ -32,7 +35,7 @@ pub(super) fn describe_difference(old: &Model, new: &Model) -> String {
     if parts.is_empty() {
         parts = describe_redefinitions(old, new);
     }
-    if parts.is_empty() { "it has the same servers and items".to_owned() } else { parts.join("; ") }
+    if parts.is_empty() { NO_DIFFERENCE.to_owned() } else { parts.join("; ") }
 }
 
 /// Names the addresses that come up anew. A library's shards are left out, because each change of

@@ -16,6 +16,7 @@ use crate::node::replica::admit::MAX_WARNINGS;
 use crate::node::replica::edits::read_file;
 use crate::node::replica::requester::Requester;
 use crate::node::replica::{EditRequest, NamedStay, Replica, RequestedChange};
+use crate::report::hint::join_first_names;
 
 /// Lets a stop win against the edits that a server has made just after it was cut off.
 const STOP_STAMP_LEAD: u64 = 1000;
@@ -217,6 +218,10 @@ fn describe_edits(edits: &[Edit], catalog: &Catalog) -> String {
         {
             edit.describe_done()
         }
-        more => format!("{} changes made", more.len()),
+        more => {
+            let is_told = |edit: &&Edit| !matches!(edit, Edit::SetNote { .. });
+            let done: Vec<_> = more.iter().filter(is_told).map(Edit::describe_done).collect();
+            join_first_names(&Vec::from_iter(done.iter().map(String::as_str)))
+        }
     }
 }

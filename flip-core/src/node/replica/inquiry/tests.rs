@@ -79,9 +79,9 @@ fn a_new_check_is_refused_only_if_it_passes_on_no_server_that_runs_it() {
         ("all", &[0, 1][..], "nothing was changed: no server could hold 10.0.0.50 (a: the new check tcp"),
         ("all", &[0], "system ip changed; warning: a cannot hold 10.0.0.50: the new check tcp"),
         ("one", &[0, 1], "nothing was changed"),
-        ("one", &[1], "system ip changed (saved"),
+        ("one", &[1], "system ip changed."),
         ("holder", &[0], "nothing was changed"),
-        ("holder", &[1], "system ip changed (saved"),
+        ("holder", &[1], "system ip changed."),
     ];
     for (passes_on, failing, expected) in cases {
         let mut cluster = started("keep", &[]);
@@ -93,7 +93,7 @@ fn a_new_check_is_refused_only_if_it_passes_on_no_server_that_runs_it() {
         let checks = json!([{"type": "tcp", "port": 81, "passes_on": passes_on}]);
         let command = edit(json!({"change_system": {"name": "ip", "change": {"checks": checks}}}));
         let (Ok(answer) | Err(answer)) = cluster.change(VOTER, command, verified());
-        assert!(answer.starts_with(expected), "{passes_on}, {failing:?}: {answer}");
+        assert!(format!("{answer}.").starts_with(expected), "{passes_on}, {failing:?}: {answer}");
     }
 }
 
@@ -172,7 +172,7 @@ fn a_silent_server_blocks_nothing_and_proves_nothing() {
     assert!(why.contains("(a: no interface ens3; b: no answer)"), "{why}");
 
     let effect = cluster.change(VOTER, reload("eth1"), mode(ChangeMode::DryRun)).unwrap();
-    assert!(effect.ends_with("; could not ask b (down, or an older release)"), "{effect}");
+    assert!(effect.ends_with("; could not ask b (down, too slow, or an older release)"), "{effect}");
     cluster.change(VOTER, set_interface("eth1"), verified()).unwrap();
 }
 

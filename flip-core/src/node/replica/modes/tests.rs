@@ -29,7 +29,7 @@ fn a_stopped_item_runs_nowhere_until_it_is_started_even_after_a_power_cut() {
     (0..3).for_each(|at| cluster.start(at));
     cluster.run(30 * SECOND);
     assert_eq!(cluster.effects.hooks, []);
-    assert!(summary(&cluster, 2).starts_with("healthy;"));
+    assert_eq!(summary(&cluster, 2), "healthy");
     assert_eq!(cluster.hints(2), ["x is stopped until `flip item start x`"]);
 
     for action in [Pause, Resume] {

@@ -18,7 +18,7 @@ fn started(servers: &str, keys: &str) -> TestCluster {
 fn with_a_quorum_of_one_an_edit_needs_the_peer_only_while_that_is_up() {
     let mut cluster = started("ab", r#""quorum": 1, "reload": "merge""#);
     let done = cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "w"}}]"#).unwrap();
-    assert!(done.ends_with("(saved on a majority of 2 voters)"), "{done}");
+    assert!(!done.contains("saved on"), "{done}");
 
     // The edit comes before the verdict.
     cluster.power_off(1);

@@ -45,3 +45,18 @@ pub fn healthy(servers: usize, arbiters: usize, items: &[&str], extra: Map<Strin
     local.until_all(servers, TIMEOUT, Status::healthy);
     local
 }
+
+/// Returns the times of a failover in the output of `flip check`, the shortest first.
+pub fn forecast_of(output: &str) -> Vec<Duration> {
+    let sentence = output.split(';').find(|part| part.starts_with(" failover takes")).unwrap_or_default();
+    let words: Vec<_> = sentence.split(' ').collect();
+    let times = words.windows(2).filter_map(|pair| {
+        let unit = match pair[1] {
+            "ms" => 0.001,
+            "s" => 1.0,
+            _ => return None,
+        };
+        Some(Duration::from_secs_f64(pair[0].parse::<f64>().ok()? * unit))
+    });
+    times.collect()
+}

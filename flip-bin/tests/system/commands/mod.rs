@@ -1,6 +1,8 @@
 //! The command line.
 
 mod demo;
+mod forecast;
+mod headlines;
 mod inspect;
 mod keys;
 mod outages;

@@ -89,6 +89,15 @@ impl ClientLog {
         Ok(())
     }
 
+    /// Returns the positions of the hosts that have added an address, in order.
+    pub fn arrivals(&self, ip: IpAddr) -> Vec<usize> {
+        let timeline = self.holders.timeline(ip);
+        timeline
+            .windows(2)
+            .flat_map(|pair| Vec::from_iter(pair[1].1.difference(&pair[0].1).copied()))
+            .collect()
+    }
+
     fn longest_silence(&self, ip: IpAddr) -> Duration {
         let observed = self.holders.observed();
         let answers = self.of(ip).iter().filter(|request| request.is_answered).map(|request| request.at);

@@ -53,6 +53,15 @@ session() {
     prints sh -c "$command"
 }
 
+# accepts flip …: whether the dry run of a command succeeds, or else whether the command parses.
+accepts() {
+    if "$@" --help | grep -q -- --dry-run; then
+        "$@" --dry-run
+    else
+        says 'no daemon' "$@" --socket /nonexistent
+    fi
+}
+
 # Types the commands that the last block has printed for other hosts.
 type_printed() {
     eval "$(sed -n '/^On .* type/,/^[^ ]/s/^  //p' /shared/printed | grep . || echo 'cat /shared/printed; false')"
@@ -305,6 +314,15 @@ starter_script() {
 logged_last() {
     journalctl --output cat "_SYSTEMD_INVOCATION_ID=$(systemctl show --value --property InvocationID flip)" |
         grep -o -e "$1" -e "$2" | tail -1 | grep -q "$1"
+}
+
+# logs TEXT: waits until flip has logged the text.
+logs() { eventually says "$1" journalctl SYSLOG_IDENTIFIER=flip; }
+
+# Prints what flip has logged since the last call. Stalls and changes of sysctls depend on this machine.
+new_log_lines() {
+    journalctl --quiet --output cat --cursor-file /root/cursor SYSLOG_IDENTIFIER=flip |
+        sed -E "/this process was paused|^changed .proc/d; s/after [0-9]+ m?s/after TIME/; s/process [0-9]+/process PID/; s/^/$HOSTNAME: /"
 }
 
 report() {

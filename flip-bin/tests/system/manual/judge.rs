@@ -1,5 +1,6 @@
 //! Judges a cluster from outside. `flip status` has to say that all is well, and that must be true:
-//! each item is where the status says, and survives the loss of its holder.
+//! each item is where the status says, and survives the loss of its holder. What flip then says
+//! about that loss must be true too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,8 +12,10 @@ use flip_core::event::ItemState;
 use flip_core::status::{HealthLevel, ItemStatus, Status};
 use flip_tests::lab::Who;
 
+use super::alerts::Scrape;
 use super::client::{ADDRESSES, Client, answering_host};
-use super::site::Site;
+use super::reader::{self, Reader};
+use super::site::{Age, Site};
 
 /// Far longer than a failover or a start takes.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,7 +31,10 @@ pub fn judge(site: &mut Site) -> Result<()> {
         let (status, placement) = await_healthy(site)?;
         let Some(holder) = placement.values().find(|holder| !tested.contains(*holder)) else { break };
 
-        cut_power(site, &status, holder).with_context(|| format!("after {holder} lost its power"))?;
+        // The hint about a missing server comes late, so it is awaited only once.
+        let awaits_hint = tested.is_empty() && site.age == Age::New;
+        cut_power(site, &status, &placement, holder, awaits_hint)
+            .with_context(|| format!("after {holder} lost its power"))?;
         tested.insert(holder.clone());
     }
 
@@ -60,24 +66,97 @@ pub fn await_healthy(site: &Site) -> Result<(Status, Placement)> {
     })
 }
 
-fn cut_power(site: &mut Site, status: &Status, victim: &str) -> Result<()> {
+fn cut_power(
+    site: &mut Site,
+    status: &Status,
+    before: &Placement,
+    victim: &str,
+    awaits_hint: bool,
+) -> Result<()> {
     site.run("web1", &format!("flip plan --down {victim}")).context("the plan contradicts the status")?;
     let client = Client::start(&site.lab)?;
+    let scrape = Scrape::of(site, &members(status))?;
 
+    let reader = Reader::begin()?;
     site.lab.unplug(site.position(victim)?)?;
     let lost = site.lab.addresses(Who::Host(site.position(victim)?))?;
     site.power_off(victim)?;
 
     let mut others = members(status);
     others.retain(|name| name != victim);
-    eventually(|| served_once(site, status, &others))?;
+    let during = eventually(|| served_once(site, status, &others))?;
+
+    check_forecast(site, status, &reader, [before, &during])?;
+    eventually(|| check_alerts_of_death(site, status, &scrape))?;
+    if awaits_hint {
+        eventually(|| reader::check_hints_work(site, &others[0]))?;
+    }
 
     site.power_on(victim)?;
-    await_healthy(site)?;
+    let (_, after) = await_healthy(site)?;
+    let held = items(status).filter(|item| !item.addresses.is_empty() && before[&item.item] == victim);
+    let interrupted: BTreeSet<_> = held.map(|item| format!("{}/{}", item.system, item.item)).collect();
+    for host in members(status) {
+        check_moves(site, status, &reader, &host, victim, [before, &during, &after]).context(host.clone())?;
+        let said = eventually(|| reader.outages(site, &host))?;
+        ensure!(said == interrupted, "{host} lists outages of {said:?}, not of {interrupted:?}");
+    }
     let log = client.stop()?;
     let is_spared =
         |ip: &IpAddr| !lost.contains(ip) && items(status).flat_map(addresses).any(|own| own == *ip);
     ADDRESSES.into_iter().filter(is_spared).try_for_each(|ip| log.check_lossless(ip))
+}
+
+/// Checks that the item that waits longest has waited for about the time that `flip check` says.
+fn check_forecast(
+    site: &Site,
+    status: &Status,
+    reader: &Reader,
+    [before, during]: [&Placement; 2],
+) -> Result<()> {
+    let leased: Vec<_> =
+        items(status).filter(|item| item.isolated == "drop").map(|item| &item.item).collect();
+    let lost: Vec<_> = leased.iter().filter(|item| before[**item] != during[**item]).collect();
+    let waits = lost.iter().map(|item| reader.wait_for_start(site, &during[**item], item));
+    let Some(longest) = waits.collect::<Result<Vec<_>>>()?.into_iter().max() else { return Ok(()) };
+    // A server that has joined has no file with the timings.
+    let Some(forecast) = reader::longest_forecast(site, &during[*lost[0]])? else { return Ok(()) };
+
+    // An item that waits longer may be on another host.
+    let shortest = if lost.len() == leased.len() { forecast * 2 / 3 } else { Duration::ZERO };
+    ensure!((shortest..forecast * 4 / 3).contains(&longest), "{lost:?} waited {longest:?}, not {forecast:?}");
+    Ok(())
+}
+
+/// Checks that the alerts name a dead server, and a cluster that cannot lose another one.
+fn check_alerts_of_death(site: &Site, status: &Status, earlier: &Scrape) -> Result<()> {
+    const EXPOSED: &str = "FlipOneMoreIsTooMany";
+    let mut expected = vec!["FlipMemberDown", "FlipNodeMissing"];
+    let may_have_spare = status.members.len() > 3;
+    expected.extend((!may_have_spare).then_some(EXPOSED));
+
+    let possible = Vec::from_iter(may_have_spare.then_some(EXPOSED));
+    Scrape::of(site, &members(status))?.check_alerts(earlier, &expected, &possible)
+}
+
+/// Checks that `flip why` on a host lists the moves between these placements, and no others.
+fn check_moves(
+    site: &Site,
+    status: &Status,
+    reader: &Reader,
+    host: &str,
+    victim: &str,
+    placements: [&Placement; 3],
+) -> Result<()> {
+    for item in items(status).map(|item| &item.item) {
+        let mut seen = placements.map(|placement| placement[item].clone()).to_vec();
+        seen.dedup();
+        let (seen, said) = (&seen[1..], reader.arrivals(site, host, item)?);
+        // The victim has missed what happened before its start.
+        let is_true = if host == victim { seen.ends_with(&said) } else { said == seen };
+        ensure!(is_true, "`flip why` says that {item} came to {said:?}, not {seen:?}");
+    }
+    Ok(())
 }
 
 /// The others have to take the items of a host that is cut off, and that host must take none.
@@ -158,7 +237,7 @@ fn status_of(site: &Site, host: &str) -> Result<Status> {
     serde_json::from_str(&json).with_context(|| format!("{host}: {json}"))
 }
 
-fn members(status: &Status) -> Vec<String> {
+pub fn members(status: &Status) -> Vec<String> {
     status.members.iter().map(|member| member.id.clone()).collect()
 }
 

@@ -1,10 +1,13 @@
 //! Types the task pages of the manual, as they stand, on hosts that have only the package. A client
 //! runs during each task, and afterwards the judge cuts the power.
 
+mod alerts;
 mod client;
 mod judge;
+mod logs;
 mod misbehaviour;
 mod page;
+mod reader;
 mod sections;
 mod site;
 
@@ -17,8 +20,10 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 
-use self::client::{ADDRESSES, Client};
+use self::alerts::Scrape;
+use self::client::{ADDRESSES, Client, ClientLog};
 use self::page::{Page, STEPS_FOLDER, Start, Task};
+use self::reader::Reader;
 use self::site::{Age, Site};
 use crate::support::in_repository;
 
@@ -37,14 +42,31 @@ fn perform(site: &mut Site, task: &Task) -> Result<()> {
     let began = Instant::now();
     site.let_weeks_pass()?;
 
+    let is_new = task.starts.contains(&Start::Nothing);
+    let before =
+        Scrape::of(site, &if is_new { Vec::new() } else { judge::members(&judge::await_healthy(site)?.0) })?;
     let client = Client::start(&site.lab)?;
+    let reader = Reader::begin()?;
     for step in &task.steps {
         site.perform(&step.action).with_context(|| format!("line {}", step.line))?;
+        if task.is_planned {
+            reader::check_hints_are_calm(site).with_context(|| format!("line {}", step.line))?;
+        }
     }
-    judge::await_healthy(site)?;
+    let (status, _) = judge::await_healthy(site)?;
+
+    let members = judge::members(&status);
+    if task.is_planned {
+        reader.check_warnings(site, &task.warnings)?;
+        Scrape::of(site, &members)?.check_alerts(&before, &[], &[])?;
+    }
 
     let log = client.stop()?;
-    for ip in ADDRESSES.into_iter().filter(|_| !task.starts.contains(&Start::Nothing)) {
+    // Another tool may have had the addresses of a new cluster.
+    if !is_new {
+        check_no_invented_moves(site, &reader, &log, &members)?;
+    }
+    for ip in ADDRESSES.into_iter().filter(|_| !is_new) {
         match task.outage {
             Some(promised) => log.check_outage(ip, promised)?,
             None => log.check_lossless(ip)?,
@@ -55,6 +77,23 @@ fn perform(site: &mut Site, task: &Task) -> Result<()> {
     judge::judge(site).context("the judge")?;
     site.age = site.age.max(Age::Tested);
     println!("{}: typed in {typed:.0?}, judged after {:.0?}", task.name, began.elapsed());
+    Ok(())
+}
+
+/// Checks that the kernels have seen each move of an address that `flip why` lists. A daemon that
+/// was restarted has forgotten some.
+fn check_no_invented_moves(site: &Site, reader: &Reader, log: &ClientLog, members: &[String]) -> Result<()> {
+    for ip in ADDRESSES {
+        let seen: Vec<_> =
+            log.arrivals(ip).into_iter().filter_map(|position| site.name_at(position)).collect();
+        for host in members {
+            let said = reader.arrivals(site, host, &ip.to_string())?;
+            ensure!(
+                reader::is_subsequence(&said, &seen),
+                "{host} says that {ip} came to {said:?}, not {seen:?}"
+            );
+        }
+    }
     Ok(())
 }
 

@@ -30,6 +30,10 @@ pub struct Task {
     pub condition: Option<String>,
     /// For how long the page says that an address may be dead.
     pub outage: Option<Duration>,
+    /// False if something fails during it. Hints, warnings and alerts are then to be expected.
+    pub is_planned: bool,
+    /// A part of each warning that a planned task may log.
+    pub warnings: Vec<String>,
     pub steps: Vec<Step>,
 }
 
@@ -126,11 +130,27 @@ impl Page {
             (None, ["task", "from", words @ ..], condition) => {
                 let starts = words.strip_suffix(&["if"]).unwrap_or(words).iter().map(|word| start(word));
                 let (name, starts) = (place.to_owned(), starts.collect::<Result<_>>()?);
-                self.tasks.push(Task { name, starts, condition, outage: None, steps: Vec::new() });
+                self.tasks.push(Task {
+                    name,
+                    starts,
+                    condition,
+                    outage: None,
+                    is_planned: true,
+                    warnings: Vec::new(),
+                    steps: Vec::new(),
+                });
                 return Ok(());
             }
             (None, ["outage", "of", seconds, "s"], None) => {
                 self.current()?.outage = Some(Duration::from_secs_f64(seconds.parse()?));
+                return Ok(());
+            }
+            (None, ["unplanned"], None) => {
+                self.current()?.is_planned = false;
+                return Ok(());
+            }
+            (None, ["warns"], Some(text)) => {
+                self.current()?.warnings.push(text);
                 return Ok(());
             }
 

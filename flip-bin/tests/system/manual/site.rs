@@ -91,6 +91,11 @@ impl Site {
         Ok(self.hosts.get(name).with_context(|| format!("there is no host {name}"))?.position)
     }
 
+    /// Returns the name of the host with a number in the lab.
+    pub fn name_at(&self, position: usize) -> Option<String> {
+        self.hosts.iter().find(|(_, host)| host.position == position).map(|(name, _)| name.clone())
+    }
+
     /// Real tasks are weeks apart. Here a server fails twice a minute, and its hold-down would soon
     /// double to five minutes. So only the first task on a cluster has one.
     pub fn let_weeks_pass(&mut self) -> Result<()> {

@@ -17,7 +17,8 @@ fn run(lab: &Lab, who: Who, line: &str) {
 
 /// Starts a cluster with an address in a network on which each server and the client has one.
 fn start() -> Cluster {
-    let spec = ClusterSpec::new(3, 1, "fast");
+    // The text log leaves out announcements.
+    let spec = ClusterSpec { args: vec!["--log=json".to_owned()], ..ClusterSpec::new(3, 1, "fast") };
     let mut config = spec.config();
     config["cluster"]["system"]["ip"]["data"] = json!([{"ip": ITEM, "prefer": "h0"}]);
     config["mature"] = json!(1000);

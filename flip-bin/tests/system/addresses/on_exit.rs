@@ -65,7 +65,7 @@ fn what_is_kept_at_the_end_is_adopted_at_the_next_start() {
         let seen = holders.stop().unwrap();
         assert_eq!(seen.unheld(vip(0), begin, Instant::now()), [], "{key}: it was there all the time");
         until_logged(&cluster, &[0], &["adopted ", " from a previous run"], TIMEOUT);
-        until_logged(&cluster, &[0], &["reason=\"adopted\""], TIMEOUT);
+        until_logged(&cluster, &[0], &["h0 has taken", "(adopted)"], TIMEOUT);
     }
     // The default.
     let mut cluster = cluster(1, "on_exit", json!("down"));

@@ -27,7 +27,8 @@ fn everywhere(local: &Local, wanted: impl Fn(&Status) -> bool) {
 /// Runs a command whose change a majority has to save, and returns its output.
 fn done(local: &Local, n: usize, words: &[&str]) -> String {
     let said = local.flip(n, words).ok().stdout;
-    assert!(said.contains(" voters)"), "{words:?}: {said}");
+    // The answer says where the change is saved only if that is no majority.
+    assert!(!said.contains("saved on"), "{words:?}: {said}");
     said
 }
 

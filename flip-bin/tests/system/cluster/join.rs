@@ -84,7 +84,7 @@ fn two_servers_join_at_once_and_are_like_the_others_from_then_on() {
     // They get their share of the items, and accept edits.
     for item in ["z", "v", "w"] {
         let said = ask(&local, 4, &["item", "add", "items", item]);
-        assert!(said.contains(" of 5 voters)"), "{said}");
+        assert!(said.contains("added") && !said.contains("saved on"), "{said}");
     }
     everywhere(&local, 5, |status| {
         let mut holders: Vec<_> = status.items.iter().flat_map(|item| &item.holders).collect();

@@ -31,7 +31,9 @@ fn keys_are_changed_while_all_run() {
     assert_eq!(line, format!("key {new} added on all servers that are up\n"));
     assert_eq!(printed.len(), 64);
     key(&local, 1, &["remove", &old]).exits(1).warns("is in use; switch to another key first");
-    key(&local, 1, &["use", "00"]).exits(1).warns("key 00 does not exist");
+    // The id of a generated key is random.
+    let unknown = ["00", "01", "02"].into_iter().find(|id| *id != old && *id != new).unwrap();
+    key(&local, 1, &["use", unknown]).exits(1).warns(&format!("key {unknown} does not exist"));
     let mut same = local.command();
     same.args(["key", "add", "--file", "-", "--id", "b", "--state-dir"]).arg(local.state_dir());
     same.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

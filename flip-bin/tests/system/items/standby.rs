@@ -66,9 +66,10 @@ fn a_cluster_that_could_not_lose_a_server_is_not_healthy() {
     let reason = "health check fails: /bin/sh failed with exit code 1: no disk";
     let reasons = format!("(b: {reason}; c: {reason})");
     status_says(&local, 1, &format!("\nbecause x and y are on a, with no standby {reasons}\n"));
-    // y has come here, because its service was ill and not its server.
+    // y has come here, because its service was ill and not its server. It went to c first if b
+    // was the first to notice.
     let log = local.log(0);
-    let came = log.lines().find(|line| line.contains("a has taken y from b"));
+    let came = log.lines().find(|line| line.contains("a has taken y from "));
     assert!(came.is_some_and(|line| line.ends_with("(health_check)")), "{log}");
     let status = local.flip(0, &["status"]).stdout;
     let rows: Vec<_> = status.lines().filter(|line| line.contains("failing")).collect();

@@ -40,7 +40,8 @@ impl ShutdownProgress {
             }
 
             let reasons = explain::describe_waits(&why).join("; ");
-            tracing::warn!("shutdown is waiting for {}: {reasons}", why.item);
+            // A slow `down` hook is normal. A shutdown that runs out of time ends with an error.
+            tracing::info!("shutdown is waiting for {}: {reasons}", why.item);
         }
     }
 }

@@ -30,6 +30,7 @@ pub struct Story {
     waits_due: Option<Time>,
     /// This server has had a quorum, or has said for whom it waits.
     is_past_start: bool,
+    is_leaving: bool,
 }
 
 impl Story {
@@ -47,6 +48,12 @@ impl Story {
             (Event::MemberUp { .. }, Some(server)) => self.seen.extend([server.clone()]),
             (Event::MemberDown { .. }, Some(server)) if !self.seen.contains(server) => {
                 write(EventLevel::Info, &format!("{server} has not been seen yet, and gets no items"));
+                return true;
+            }
+            // At a reboot, the checked service stops together with flip.
+            (Event::Health { healthy: false, .. }, _) if self.is_leaving => {
+                let check = record.check.as_deref().unwrap_or_default();
+                write(EventLevel::Info, &format!("the check {check} fails, while flip shuts down"));
                 return true;
             }
             _ => {}
@@ -82,6 +89,7 @@ impl Story {
 
     /// Says what this server waits for, if that is due.
     pub fn tick(&mut self, node: &Node, now: Time) {
+        self.is_leaving = node.is_leaving();
         if self.waits_due.take_if(|due| *due <= now).is_some() {
             for wait in node.normal_waits(now) {
                 write(EventLevel::Info, &wait.to_string());

@@ -15,8 +15,12 @@ use super::site::Site;
 use crate::support::forecast_of;
 
 /// These warnings are right on a machine that others use too: it stalls, and draws out a short wait.
-const SLOW_MACHINE_WARNINGS: [&str; 3] =
-    ["this process was paused", "waiting for health checks", "normal after a start"];
+const SLOW_MACHINE_WARNINGS: [&str; 4] = [
+    "this process was paused",
+    "waiting for health checks",
+    "normal after a start",
+    "the voters are changing",
+];
 
 /// How long a command may take to start.
 const START_MARGIN_MS: u64 = 300;

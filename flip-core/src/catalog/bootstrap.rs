@@ -30,9 +30,17 @@ impl BootstrapSettings {
         Some(Self { expect, settings: root, is_library: false })
     }
 
-    /// Returns a hash of these settings and the seeds. Seeds bootstrap together only if their
-    /// hashes are equal.
+    /// Returns a hash of these settings and the set of the seeds. Seeds bootstrap together only if
+    /// their hashes are equal.
     pub(crate) fn digest(&self, seeds: &[SeedAddress]) -> [u8; 32] {
+        let mut seeds = seeds.to_vec();
+        seeds.sort_by(|a, b| (&a.host, a.port).cmp(&(&b.host, b.port)));
+        seeds.dedup();
+        self.ordered_digest(&seeds)
+    }
+
+    /// Returns the hash that older releases compare, for which the order of the seeds counts.
+    pub(crate) fn ordered_digest(&self, seeds: &[SeedAddress]) -> [u8; 32] {
         let seeds: Vec<_> = seeds.iter().map(|seed| (&seed.host, seed.port)).collect();
         let all = json!([self.expect, seeds, canonical_json(&json!(self.settings))]);
         blake3::hash(all.to_string().as_bytes()).into()

@@ -2,7 +2,7 @@
 
 use tokio::time::sleep;
 
-use crate::support::{Judge, join_all, member, network, secs, until};
+use crate::support::{Judge, SEEDS, join_all, member, network, secs, until};
 
 #[tokio::test(start_paused = true)]
 async fn observers_give_their_votes_to_workers_and_take_no_items_with_them() {
@@ -21,6 +21,31 @@ async fn observers_give_their_votes_to_workers_and_take_no_items_with_them() {
     sleep(secs(20)).await;
     assert_eq!((judge.served(), judge.starts()), (12, starts));
     assert_eq!(workers[0].health().voters_up, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn five_vote_while_nobody_serves_so_the_list_survives_two_deaths() {
+    let (net, judge) = (network(1), Judge::default());
+    let mut members = join_all((1..=8).map(|n| member(&net, n))).await;
+    until(secs(30), "five voters", || members.iter().all(|it| it.health().voters == 5)).await;
+    sleep(secs(5)).await;
+
+    members.drain(..2);
+    members.extend(join_all([member(&net, 9)]).await);
+    until(secs(20), "the list is true", || members.iter().all(|it| it.members().len() == 7)).await;
+    until(secs(60), "five voters are up", || members[0].health().voters_up == 5).await;
+
+    let _system = judge.shards(&members[6], 4).await;
+    until(secs(30), "the observers yield", || members[6].health().voters == 3).await;
+    judge.until_even(4, 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn seeds_that_each_list_themselves_first_form_one_cluster() {
+    let net = network(1);
+    let rotated = |n: usize| member(&net, n).seeds(SEEDS.iter().cycle().skip(n - 1).take(3));
+    let members = join_all((1..=3).map(rotated)).await;
+    until(secs(10), "three voters", || members.iter().all(|it| it.health().voters_up == 3)).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -18,6 +18,8 @@ use crate::base::voter_set::{ClusterFounding, DiskId, SetId, VoterSet};
 pub(crate) const AGREEMENT_VERSION: u16 = 4;
 /// The first feature version at which observers and abstainers give up their seats.
 pub(crate) const SEATING_VERSION: u16 = 6;
+/// The first feature version at which five members vote if none of them serves a system.
+pub(crate) const IDLE_SEATING_VERSION: u16 = 9;
 /// The kind of a [`VoterMessage`] on the wire.
 pub(crate) const VOTER_MESSAGE_KIND: u8 = 38;
 /// The kind of a [`MessagePart`] on the wire.

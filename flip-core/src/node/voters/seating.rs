@@ -1,14 +1,22 @@
 //! Finds out which members of the library should not have a seat in the voter set (rule V12 in
-//! `rules::voters`): *observers*, which serve no system, and *abstainers*, whose program has
-//! called `votes(false)`.
+//! `rules::voters`): *observers*, which serve no system although another member does, and
+//! *abstainers*, whose program has called `votes(false)`.
 
 use super::VoterAgreement;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
-use crate::wire::voters::{SEATING_VERSION, VoterMessage};
+use crate::wire::voters::{IDLE_SEATING_VERSION, SEATING_VERSION, VoterMessage};
 
 pub(super) fn abstains(replica: &ReplicaManager) -> bool {
     replica.library_settings().is_some_and(|settings| settings.abstains)
+}
+
+/// Returns whether the cluster is used for its membership alone, so that all members have the same
+/// claim to a seat.
+fn has_only_members(base: &LowerLayers) -> bool {
+    // A member of an older release would take the fourth and fifth seat away once it has a vote.
+    let is_older = |server: usize| base.members.answers_below_version(server, IDLE_SEATING_VERSION);
+    base.cx.config.servers.iter().all(|server| server.systems.is_empty()) && !base.cx.others().any(is_older)
 }
 
 impl VoterAgreement {
@@ -40,6 +48,7 @@ impl VoterAgreement {
         // A voter of an older release would give each seat back that an observer has lost.
         let has_older_voter =
             base.cx.other_voters().any(|voter| base.members.answers_below_version(voter, SEATING_VERSION));
+        let has_observers = !has_older_voter && !has_only_members(base);
         let Some(goal) = &mut self.goal else { return };
 
         goal.observers.clear();
@@ -52,7 +61,7 @@ impl VoterAgreement {
             let has_said_so = self.peers.get(&server.id).is_some_and(|peer| peer.abstains);
             if has_said_so || (position == config.me && abstains(replica)) {
                 goal.abstainers.insert(server.id.clone());
-            } else if server.systems.is_empty() && goal.is_autoscaled && !has_older_voter {
+            } else if server.systems.is_empty() && goal.is_autoscaled && has_observers {
                 goal.observers.insert(server.id.clone());
             }
         }

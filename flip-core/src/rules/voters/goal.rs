@@ -23,8 +23,8 @@ pub(crate) struct VoterGoal {
     /// True if the number of voters follows that of the members, between three and five. The
     /// modules `spread` and `handover` act on it.
     pub(crate) is_autoscaled: bool,
-    /// The spares that serve no system. They vote only to make up three voters, because
-    /// their failure must not cost the others their items.
+    /// The spares that serve no system while another server does. They vote only to make up three
+    /// voters, because their failure must not cost the others their items.
     pub(crate) observers: BTreeSet<String>,
     /// The spares that refuse to vote.
     pub(crate) abstainers: BTreeSet<String>,

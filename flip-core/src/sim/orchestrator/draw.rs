@@ -115,6 +115,8 @@ pub enum Disruption {
     PartialCut,
     /// A replica's host is dead for longer than any timeout of flip, and the others get an update.
     DeadHost,
+    /// No replica serves a system until the last step.
+    NobodyServes,
 }
 
 impl Disruption {
@@ -135,8 +137,9 @@ impl Disruption {
             Self::SlowLinks,
             Self::PartialCut,
             Self::DeadHost,
+            Self::NobodyServes,
         ];
-        let mut kinds = [Self::AddItem; 38];
+        let mut kinds = [Self::AddItem; 39];
         let (first, rest) = kinds.split_at_mut(Self::ALL.len());
         first.copy_from_slice(&Self::ALL);
         rest.copy_from_slice(&later);
@@ -195,7 +198,7 @@ impl Disruption {
 
     const fn applies_to(self, workload: Workload) -> bool {
         match self {
-            Self::ScaleToOne | Self::Observers | Self::NewVersion | Self::BadRelease => {
+            Self::ScaleToOne | Self::Observers | Self::NewVersion | Self::BadRelease | Self::NobodyServes => {
                 !matches!(workload, Workload::Daemons)
             }
             Self::ForcedOut | Self::EditedVoters => matches!(workload, Workload::Daemons),
@@ -325,6 +328,10 @@ pub enum Step {
         pause_ms: u64,
     },
     GrowLarge,
+    /// From now on, new replicas serve the systems.
+    AddWorkers {
+        count: usize,
+    },
     BadRelease {
         surge: bool,
     },
@@ -347,6 +354,19 @@ pub enum Step {
     },
 }
 
+impl Step {
+    const fn needs_workers(self) -> bool {
+        matches!(
+            self,
+            Self::AddItem { .. }
+                | Self::RemoveItem { .. }
+                | Self::KeepEditing
+                | Self::Upgrade { .. }
+                | Self::BadRelease { .. }
+        )
+    }
+}
+
 impl OrchestratorCase {
     /// Draws the case of a seed, without the kinds in `left_out`.
     #[must_use]
@@ -364,8 +384,8 @@ impl OrchestratorCase {
 
         // With all kinds at once, the faults that are easy to reach would hide the others.
         let is_possible = |kind: &Disruption| kind.applies_to(workload) && !left_out.contains(kind);
-        let swarm = &Disruption::KINDS[..Disruption::KINDS.len() - Disruption::ADDED.len()];
-        let possible: Vec<_> = swarm.iter().copied().filter(is_possible).collect();
+        let swarm = Disruption::KINDS.iter().copied().take_while(|kind| *kind != Disruption::ADDED[0].0);
+        let possible: Vec<_> = swarm.filter(is_possible).collect();
         let count = rng.random_range(1..=5);
         let kinds = possible.sample(&mut rng, count).copied();
         let (mut conditions, events): (Vec<_>, Vec<_>) = kinds.partition(|kind| kind.is_lasting());
@@ -412,10 +432,23 @@ impl OrchestratorCase {
         let replicas = if grows { 1 } else { replicas };
         // From 65 on, a system gets its first homes in one round.
         let shards = if workload != Workload::Daemons && rng.random_ratio(1, 12) { 65 } else { 4 };
-        Self {
-            plan: OrchestratorPlan { seed, workload, replicas, shards, has_colliding_ids, lists_voters },
-            steps,
+        let mut plan = OrchestratorPlan {
+            seed,
+            workload,
+            replicas,
+            shards,
+            has_colliding_ids,
+            lists_voters,
+            has_workers: true,
+        };
+
+        if rng.random_ratio(1, 8) && is_possible(&Disruption::NobodyServes) {
+            // Two more replicas make five in most cases, which is where this differs.
+            plan = OrchestratorPlan { has_workers: false, replicas: replicas + 2, ..plan };
+            steps.retain(|(step, _)| !step.needs_workers());
+            steps.extend([(Step::Rest, 0), (Step::AddWorkers { count: rng.random_range(1..=5) }, 0)]);
         }
+        Self { plan, steps }
     }
 }
 
@@ -484,7 +517,7 @@ fn draw_step(kind: Disruption, rng: &mut StdRng) -> Option<Step> {
         Disruption::DeadHost => Step::DeadHost { at: any, away_ms: rng.random_range(600_000..700_000), stop },
         // Such a case takes as long as ten others.
         Disruption::ManyReplicas if rng.random_ratio(1, 4) => Step::GrowLarge,
-        Disruption::ManyReplicas | Disruption::NoRest => return None,
+        Disruption::ManyReplicas | Disruption::NoRest | Disruption::NobodyServes => return None,
     })
 }
 

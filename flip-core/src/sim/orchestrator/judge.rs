@@ -256,7 +256,9 @@ impl Orchestrator {
 
     pub(super) fn items(&self) -> impl Iterator<Item = &str> {
         let leader = (self.workload != Workload::Daemons).then_some(LEADER);
-        leader.into_iter().chain(self.shards.iter().map(String::as_str)).chain(self.added_items())
+        let items =
+            leader.into_iter().chain(self.shards.iter().map(String::as_str)).chain(self.added_items());
+        items.filter(|_| self.usual_role == Role::Worker)
     }
 
     fn second_cluster(&self) -> Option<String> {
@@ -340,10 +342,10 @@ impl Orchestrator {
 
     /// A daemon's config decides how many vote. In the library, the number of members does.
     fn missing_seat(&self) -> Option<String> {
-        let workers = self.members().filter(|machine| role(machine) == Role::Worker).count();
+        let preferred = self.members().filter(|machine| role(machine) == self.usual_role).count();
         let willing = self.members().filter(|machine| role(machine) != Role::Abstainer).count();
         let wanted = match willing {
-            _ if workers >= MAX_AUTO_VOTERS => MAX_AUTO_VOTERS,
+            _ if preferred >= MAX_AUTO_VOTERS => MAX_AUTO_VOTERS,
             AUTO_VOTER_TARGET.. => AUTO_VOTER_TARGET,
             // A second voter would tolerate no further failure (V12).
             _ => willing.min(1),
@@ -356,10 +358,10 @@ impl Orchestrator {
 
     fn needless_seat(&self) -> Option<String> {
         let set = self.members().find_map(Machine::voter_set)?;
-        let has_spare_worker = self.members().any(|it| role(it) == Role::Worker && !set.involves(&it.name));
-        let is_needed = set.voters.len() <= AUTO_VOTER_TARGET && !has_spare_worker;
+        let has_spare = self.members().any(|it| role(it) == self.usual_role && !set.involves(&it.name));
+        let is_needed = set.voters.len() <= AUTO_VOTER_TARGET && !has_spare;
 
-        let seated = self.members().find(|it| role(it) != Role::Worker && set.involves(&it.name))?;
+        let seated = self.members().find(|it| role(it) != self.usual_role && set.involves(&it.name))?;
         (!is_needed).then(|| format!("{} only observes, and votes in {}", seated.name, describe(&set.voters)))
     }
 

@@ -29,7 +29,7 @@ use self::judge::PromiseJudge;
 use self::service::ServiceJudge;
 use super::Violation;
 use super::fleet::files::ITEMS;
-use super::fleet::{Disk, Fleet, Foul, HandlerBehavior, Mode, Observation};
+use super::fleet::{Disk, Fleet, Foul, HandlerBehavior, Mode, Observation, Role};
 use crate::base::event::Event;
 
 /// The warm-up of the handlers that have one. It is longer than a lease.
@@ -56,6 +56,8 @@ pub struct OrchestratorPlan {
     pub has_colliding_ids: bool,
     /// True if the file of the daemons names the first three as `voters`.
     pub lists_voters: bool,
+    /// False if the replicas serve no system before `Step::AddWorkers`.
+    pub has_workers: bool,
 }
 
 /// The result of an [`OrchestratorCase`].
@@ -119,6 +121,8 @@ pub struct Orchestrator {
     /// The items with which the spread system begins.
     shards: Vec<String>,
     conditions: Conditions,
+    /// The role of most replicas: `Observer` while nobody serves.
+    usual_role: Role,
     /// The version of the programs that start now.
     version: usize,
     /// Likewise, their handlers.
@@ -173,6 +177,7 @@ impl Orchestrator {
                 .chain((ITEMS.len()..plan.shards).map(|it| it.to_string()))
                 .collect(),
             conditions: Conditions::default(),
+            usual_role: if plan.has_workers { Role::Worker } else { Role::Observer },
             version: 0,
             behavior: HandlerBehavior { warm_up: (plan.seed / 8 % 5 == 4).then_some(WARM_UP), fails: false },
             has_probe: plan.seed / 8 % 7 < 5,

@@ -34,7 +34,7 @@ impl Orchestrator {
     pub fn deploy(&mut self) {
         self.fleet.note(None, || format!("== {:?} with {} replicas", self.workload, self.first_replicas));
         for _ in 0..self.first_replicas {
-            self.add_replica(Role::Worker);
+            self.add_replica(self.usual_role);
             let pause = Duration::from_millis(self.fleet.rng.random_range(0..1000));
             self.run_for(pause);
         }

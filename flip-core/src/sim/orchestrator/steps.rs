@@ -32,7 +32,7 @@ impl Orchestrator {
                 self.update(self.replicas.clone(), stop, surge, ms(pause_ms))
             }
             Step::ScaleOut { by } => {
-                self.add_replicas(by.min(MAX_REPLICAS.saturating_sub(self.replicas.len())), Role::Worker)
+                self.add_replicas(by.min(MAX_REPLICAS.saturating_sub(self.replicas.len())), self.usual_role)
             }
             Step::ScaleToOne => self.scale_to_one(),
             Step::Absence { group, stop, away_ms, spread_ms } => {
@@ -72,6 +72,10 @@ impl Orchestrator {
             Step::AddObservers { count, abstain } => {
                 self.add_replicas(count, if abstain { Role::Abstainer } else { Role::Observer });
             }
+            Step::AddWorkers { count } => {
+                self.usual_role = Role::Worker;
+                self.add_replicas(count, Role::Worker);
+            }
             Step::Upgrade { surge, pause_ms } => {
                 // A version can only replace one that has been rolled out.
                 self.version += usize::from(self.is_version_rolled_out());
@@ -92,7 +96,7 @@ impl Orchestrator {
             Step::GrowLarge => {
                 self.add_replicas(
                     (Scale::default().small_cluster + 2).saturating_sub(self.replicas.len()),
-                    Role::Worker,
+                    self.usual_role,
                 );
             }
         }
@@ -129,8 +133,10 @@ impl Orchestrator {
         self.edit_meanwhile(&self.replicas.clone());
 
         // With fewer, the dead one may be needed for a quorum, or be the only one that serves.
-        let has_worker = self.replicas.iter().any(|at| role(&self.fleet.machines[*at]) == Role::Worker);
-        if self.replicas.len() >= 2 && has_worker {
+        let has_worker = self.replicas.iter().any(|at| role(&self.fleet.machines[*at]) == self.usual_role);
+        // Lost daemons keep their votes, and nobody forces out a host that is under repair.
+        let has_majority = self.lost.is_empty() || self.hold_majority(&self.replicas);
+        if self.replicas.len() >= 2 && has_worker && has_majority {
             self.update(self.replicas.clone(), stop, false, Duration::ZERO);
             self.rest();
         }
@@ -167,7 +173,7 @@ impl Orchestrator {
 
     fn scale_to_one(&mut self) {
         let mut leavers = self.select(Group::All);
-        let first_worker = leavers.iter().position(|at| role(&self.fleet.machines[*at]) == Role::Worker);
+        let first_worker = leavers.iter().position(|at| role(&self.fleet.machines[*at]) == self.usual_role);
         let survivor = leavers.remove(first_worker.expect("every step brings the workers back"));
         // A server that cannot store the catalog cannot take over the seats.
         self.judge.may_lose_quorum |= self.fleet.machines[survivor].is_disk_full();
@@ -224,7 +230,7 @@ impl Orchestrator {
             return self.bring_back([machines, last].concat(), Duration::ZERO);
         }
         // Observers alone can serve nothing, so there is no rest to wait for.
-        if machines.iter().all(|at| role(&self.fleet.machines[*at]) != Role::Worker) {
+        if machines.iter().all(|at| role(&self.fleet.machines[*at]) != self.usual_role) {
             return self.bring_back([machines, last].concat(), Duration::ZERO);
         }
         // A first start waits for all expected seeds. With fewer, there could be two clusters.

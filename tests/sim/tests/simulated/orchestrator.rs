@@ -10,7 +10,15 @@ use flip_core::sim::{Disruption, OrchestratorCase};
 const DEPLOYMENT: Workload = Workload::Deployment { has_recover_after: false };
 
 const fn plan(workload: Workload, replicas: usize) -> OrchestratorPlan {
-    OrchestratorPlan { seed: 1, workload, replicas, shards: 4, has_colliding_ids: false, lists_voters: false }
+    OrchestratorPlan {
+        seed: 1,
+        workload,
+        replicas,
+        shards: 4,
+        has_colliding_ids: false,
+        lists_voters: false,
+        has_workers: true,
+    }
 }
 
 /// Draws the case that a seed had in release 0.1.2.
@@ -208,14 +216,14 @@ fn seeds_with_all_kinds_that_have_failed_keep_all_promises() {
 /// Two voters lose each other while the third is dead, and a member without a vote reaches both.
 #[test]
 fn a_member_serves_what_two_voters_without_a_quorum_cannot() {
-    let outcome = OrchestratorCase::draw(9_101_790, &[]).run(false);
+    let outcome = OrchestratorCase::draw(9_101_790, &[Disruption::NobodyServes]).run(false);
     assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
 }
 
 /// The copy of a voter flaps beside its original, and is all that remains.
 #[test]
 fn a_member_that_has_flapped_is_ready_after_its_hold_down() {
-    let outcome = OrchestratorCase::draw(3_002_578, &[]).run(false);
+    let outcome = OrchestratorCase::draw(3_002_578, &[Disruption::NobodyServes]).run(false);
     assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
     assert!(outcome.excuses.iter().any(|excuse| excuse.contains("hold-down")), "{:?}", outcome.excuses);
 }
@@ -224,7 +232,7 @@ fn a_member_that_has_flapped_is_ready_after_its_hold_down() {
 #[test]
 fn a_member_is_ready_when_its_flaps_have_expired() {
     for seed in [9_102_034, 9_102_277] {
-        let outcome = OrchestratorCase::draw(seed, &[]).run(false);
+        let outcome = OrchestratorCase::draw(seed, &[Disruption::NobodyServes]).run(false);
         assert!(outcome.violations.is_empty(), "{seed}: {:?}", outcome.violations);
     }
 }
@@ -233,7 +241,7 @@ fn a_member_is_ready_when_its_flaps_have_expired() {
 /// that, the member returns, and the short ids change again.
 #[test]
 fn a_member_accepts_a_mistaken_verdict_under_a_short_id_that_it_does_not_know() {
-    let outcome = OrchestratorCase::draw(3_005_155, &[]).run(false);
+    let outcome = OrchestratorCase::draw(3_005_155, &[Disruption::NobodyServes]).run(false);
     assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
 }
 

@@ -20,6 +20,7 @@ fn at_rest(seed: u64, workload: Workload, replicas: usize) -> Orchestrator {
         shards: 4,
         has_colliding_ids: false,
         lists_voters: false,
+        has_workers: true,
     };
     let mut cluster = Orchestrator::new(&plan, true);
     cluster.deploy();

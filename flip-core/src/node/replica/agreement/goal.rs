@@ -57,8 +57,11 @@ impl ReplicaManager {
 
         // Only a cluster that consists of programs that embed flip adapts its number of voters. A
         // cluster of daemons keeps that number, also if such programs join it.
-        let has_only_programs = !config.systems.is_empty()
-            && config.systems.iter().all(|system| system.config.contains_key(EMBEDDED));
+        let has_only_programs = if config.systems.is_empty() {
+            self.library_settings().is_some()
+        } else {
+            config.systems.iter().all(|system| system.config.contains_key(EMBEDDED))
+        };
         goal.is_autoscaled = has_only_programs && rules.removes_absent_servers && !rules.file_lists_voters;
         Some(goal)
     }

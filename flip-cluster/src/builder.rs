@@ -61,7 +61,8 @@ impl Cluster {
 
     /// Starts a cluster of this process alone, for a laptop or a test. It opens no socket, so there
     /// is no other member to wait for, and its handlers start at once. It runs as a task of the
-    /// caller's runtime, so it follows paused time. A breakpoint ends no lease.
+    /// caller's runtime, so it follows paused time, and ends with that runtime: tests cannot share
+    /// one. A breakpoint ends no lease.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -110,15 +111,16 @@ impl Builder {
 
     /// Sets the address at which the others reach this member: an IP address, with or without a
     /// port. The default is the bound address; for `0.0.0.0` or `[::]`, the source address of the
-    /// route to the seeds.
+    /// route to the seeds. That is a loopback address only if all seeds are.
     pub fn advertise(mut self, addr: impl Display) -> Self {
         self.0.advertise = Some(addr.to_string());
         self
     }
 
     /// Sets where to find the cluster: addresses or DNS names, with port 2200 unless they have one.
-    /// All addresses of a name count. Give every process the same list. An empty one is logged as a
-    /// warning, because each process would lead a cluster of its own.
+    /// All addresses of a name count. Give every process the same seeds, in any order, and also a
+    /// seed its own address. An empty list is logged as a warning, because each process would lead
+    /// a cluster of its own.
     ///
     /// If no seed is in a cluster, the seeds bootstrap one by a vote. Without seeds, the process
     /// bootstraps one alone; [`Cluster::local`] does that faster. **Use three seeds or a

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::Command;
+use flip_runtime::driver::CommandError;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -20,7 +21,8 @@ use crate::system::{Item, Shard, System};
 /// This process as a member of a cluster. Cheap to clone.
 ///
 /// Call [`leave`](Self::leave) before the process ends. Dropping the last clone, and the last
-/// [`System`], is like a crash: the others take over when its leases have run out.
+/// [`System`], is like a crash: flip logs a warning, and the others take over when its leases have
+/// run out.
 #[derive(Clone)]
 pub struct Cluster(pub(crate) AgentRef);
 
@@ -74,10 +76,12 @@ impl Cluster {
     /// # Errors
     /// If the key is not valid, or the tags would be too long.
     pub async fn set_tag(&self, key: impl Into<String>, value: impl Display) -> Result<(), Error> {
-        let command = Command::SetFact { key: key.into(), value: Some(value.to_string()) };
-        self.0.command(command).await.map_err(|error| Error::of_command(error, ErrorKind::InvalidInput))?;
-
-        self.0.wait_for_snapshot().await
+        let key = key.into();
+        match self.0.command(Command::SetFact { key: key.clone(), value: Some(value.to_string()) }).await {
+            Ok(_) => self.0.wait_for_snapshot().await,
+            Err(CommandError::Refused(_)) => Err(Error::of_tag(&key)),
+            Err(error) => Err(self.0.command_error(error, ErrorKind::InvalidInput)),
+        }
     }
 
     /// Runs `handler` on one of the members that call this with the same name: the leader. It stays
@@ -169,7 +173,7 @@ impl Cluster {
     pub fn broadcast(&self, topic: &str, bytes: impl AsRef<[u8]>) -> Result<(), Error> {
         let data = Message::encode(topic, bytes.as_ref())?;
         let is_sent = self.0.send(Request::Broadcast(data));
-        if is_sent { Ok(()) } else { Err(Error::stopped()) }
+        if is_sent { Ok(()) } else { Err(self.0.stopped_error()) }
     }
 
     /// Returns the messages that other members [broadcast](Self::broadcast) from now on.

@@ -6,9 +6,8 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use flip_core::config::{ConfigProblem, Severity};
-use flip_core::internal::DeclarationConflict;
 use flip_core::internal::text::one_line;
-use flip_runtime::driver::CommandError;
+use flip_core::internal::{DeclarationConflict, check_fact_name};
 
 /// Why an operation has failed. Its text says what to do; `Debug` prints that text too, for a
 /// `main` that returns it.
@@ -56,6 +55,9 @@ pub enum ErrorKind {
     /// [`SystemBuilder::run`](crate::SystemBuilder::run) has failed or was dropped before it had
     /// finished.
     Unfinished,
+    /// A handler has returned an error, has panicked, or has exceeded its warm-up. Only
+    /// [`System::failing`](crate::System::failing) reports that.
+    HandlerFailed,
 }
 
 impl Error {
@@ -73,10 +75,6 @@ impl Error {
 
     pub(crate) fn io(error: io::Error) -> Self {
         Self::new(ErrorKind::Io, &error).caused_by(Some(ErrorSource::new(error)))
-    }
-
-    pub(crate) fn stopped() -> Self {
-        Self::new(ErrorKind::Stopped, "this process is no longer a member of the cluster; join it again")
     }
 
     /// Reports the first error among `problems`, under the name that the builder has for its key.
@@ -103,13 +101,10 @@ impl Error {
         Self::new(ErrorKind::Conflict, conflict)
     }
 
-    /// `refused` is the kind for a command that the node has refused.
-    pub(crate) fn of_command(error: CommandError, refused: ErrorKind) -> Self {
-        match error {
-            CommandError::Ended => Self::stopped(),
-            CommandError::Refused(why) => Self::new(refused, why),
-            CommandError::Late(progress) => Self::new(ErrorKind::TimedOut, progress),
-        }
+    /// Reports a tag that the node does not accept. The node calls tags facts.
+    pub(crate) fn of_tag(key: &str) -> Self {
+        let too_many = || "a member may have 31 tags, with about 850 bytes in all".to_owned();
+        Self::invalid(format!("tag {key:?}: {}", check_fact_name(key).err().unwrap_or_else(too_many)))
     }
 
     /// Returns the category.

@@ -35,6 +35,7 @@ pub struct Health {
     /// How many handlers of this process are [warming up](crate::SystemBuilder::warm_up).
     pub starting: usize,
     /// How many items this member has given up for now, because their handlers kept failing.
+    /// [`System::failing`](crate::System::failing) names them.
     pub failing: usize,
 }
 
@@ -61,7 +62,7 @@ pub enum NotReady {
     NoQuorum,
     /// The [watchdog](crate::Builder::watchdog) finds the runtime blocked.
     RuntimeBlocked,
-    /// A handler has failed here. The log has its error.
+    /// A handler has failed here. [`System::failing`](crate::System::failing) has its error.
     #[non_exhaustive]
     FailedItem {
         /// The item's system.

@@ -6,13 +6,16 @@ mod grant;
 use std::fmt;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 pub(crate) use self::grant::{Grant, HandlerEvent, HandlerReport, LoadPermit, SharedLeaseState};
 
 /// A fencing token: a number that grows from each holder of an item to the next.
 ///
 /// Send it with every write, and let the receiver refuse a token below the highest that it has
-/// seen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// seen. `Token::from` makes one of a stored number, and for serde it is that number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
 pub struct Token(u64);
 
 impl Token {
@@ -20,6 +23,12 @@ impl Token {
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0
+    }
+}
+
+impl From<u64> for Token {
+    fn from(number: u64) -> Self {
+        Self(number)
     }
 }
 
@@ -61,9 +70,18 @@ impl<T> Lease<T> {
 
     /// Completes when the item has to leave this process. Finish and return then: the next holder
     /// starts when the handler has returned, or has been dropped after its
-    /// [grace period](crate::SystemBuilder::grace) of 10 seconds by default. Cancel safe.
+    /// [grace period](crate::SystemBuilder::grace) of 10 seconds by default. It also completes
+    /// when the lease is lost, so ask [`has_time_to_finish`](Self::has_time_to_finish) before you
+    /// begin a write that must not be torn. Cancel safe.
     pub async fn revoked(&self) {
         self.grant.revoked().await;
+    }
+
+    /// Tells a planned move from a lost lease, once the lease is [revoked](Self::revoked). If it
+    /// is true, the handler has its grace period. If it is false, as after a cut, the handler is
+    /// dropped within a moment. Before a revocation it is the same as [`is_held`](Self::is_held).
+    pub fn has_time_to_finish(&self) -> bool {
+        self.grant.has_time_to_finish()
     }
 
     /// Ends the handler's [warm-up](crate::SystemBuilder::warm_up), so that this member becomes the

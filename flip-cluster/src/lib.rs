@@ -54,6 +54,10 @@
 //! waits. A new cluster grants its first leases about 2 s later. On a laptop, `Cluster::local`
 //! starts a cluster of one process, which leads at once.
 //!
+//! **The list of members and `join` need a majority of the voters.** Up to five members vote. While
+//! most of those are dead, the list stands still and no process can join,
+//! [until the quorum is back](#without-a-quorum).
+//!
 //! ## A leader
 //!
 //! ```rust,no_run
@@ -89,7 +93,9 @@
 //! async fn serve(lease: Lease<Shard>) {
 //!     let carts = load(lease.item()).await;
 //!     lease.revoked().await;
-//!     carts.flush().await; // The next owner begins when this function has returned.
+//!     if lease.has_time_to_finish() {
+//!         carts.flush().await; // The next owner begins when this function has returned.
+//!     }
 //! }
 //!
 //! # async fn run(cluster: flip::Cluster) -> Result<(), flip::Error> {
@@ -103,16 +109,23 @@
 //! # Ok(()) }
 //! ```
 //!
-//! `Cluster::system` declares the same with more settings:
+//! ## Which way to declare a system
+//!
+//! | you have | call |
+//! | --- | --- |
+//! | one leader | `Cluster::singleton`, or `try_singleton` if its handler uses `?` |
+//! | keys that map to a fixed number of shards | `Cluster::shards` |
+//! | named items, also some that come and go | `Cluster::spread` |
+//! | shards or items whose handler uses `?`, or needs time to start or stop | `Cluster::system`, then `run` |
+//! | a state in memory for each item, and requests for it | `Cluster::system`, then `serve` |
+//! | a gateway, which gets no item | `Cluster::system`, then `observe` |
 //!
 //! ```rust,no_run
 //! # use flip::{Lease, Shard};
 //! # async fn try_serve(_: Lease<Shard>) -> std::io::Result<()> { Ok(()) }
 //! # async fn run(cluster: flip::Cluster, minute: std::time::Duration) -> Result<(), flip::Error> {
-//! // The handler may return an error. It has a minute to call `lease.ready()`, and one to flush.
+//! // The handler has a minute to call `lease.ready()`, and one to flush.
 //! cluster.system("carts").shards(64).warm_up(minute).grace(minute).run(try_serve).await?;
-//! // A gateway routes, and gets no shard.
-//! let orders = cluster.system("orders").shards(64).observe().await?;
 //! # Ok(()) }
 //! ```
 //!
@@ -123,7 +136,7 @@
 //!
 //! If each shard has a state in memory, `SystemBuilder::serve` keeps it, and returns a `Router`.
 //! Its `route` gives a request that state, or calls your function with the owner, and waits while
-//! the shard moves.
+//! the shard moves. A gateway does the same with `System::forward`.
 //!
 //! | to find out | call |
 //! | --- | --- |
@@ -131,7 +144,8 @@
 //! | the same, after a move has ended | `System::wait_for_owner` |
 //! | each change of an owner | `System::owners` |
 //! | whether this process may serve a request | `System::lease` |
-//! | the items of a system | `System::items` |
+//! | the items of a system | `System::items`, `contains` |
+//! | which items fail in this process, and why | `System::failing` |
 //! | whether it has proved itself, for a readiness probe | `cluster.health().is_ready` |
 //! | its metrics, for Prometheus | `Cluster::metrics` |
 //!
@@ -153,12 +167,12 @@
 //! | a member declares another number of shards | it gets `ErrorKind::Conflict`, and serves none; see `SystemBuilder::replaces` |
 //! | a process has another secret | `join` waits, and logs why; see `Builder::also_accept` |
 //!
-//! A cluster has three voters, or five once five members serve. One that has begun alone keeps its
+//! A cluster has three voters, or five once it has five members. One that has begun alone keeps its
 //! one voter until it has three members. So three members survive one death at a time, and five
-//! survive two. Members that only observe vote only to make up three, and those with
-//! `Builder::votes(false)` never do. The voters are spread over the zones that `Builder::zone`
-//! names, or else over subnets. Without `state_dir`, a cluster whose members all stop begins anew:
-//! it has forgotten added items, and its tokens grow only if the wall clock has.
+//! survive two. Once any member serves a system, those that serve none vote only to make up three.
+//! Members with `Builder::votes(false)` never vote. The voters are spread over the zones that
+//! `Builder::zone` names, or else over subnets. Without `state_dir`, a cluster whose members all
+//! stop begins anew: it has forgotten added items, and its tokens grow only if the wall clock has.
 //!
 //! ### Without a quorum
 //!
@@ -197,9 +211,26 @@
 //! Then `flip status`, `flip top`, `flip why carts/7` and `flip drain MEMBER` work. Your program does not list
 //! the daemon as a member.
 //!
-//! ## Platforms
+//! ## What it brings along
 //!
-//! It needs tokio and a Unix. It is tested on Linux, and known to compile for macOS and FreeBSD.
+//! - It needs tokio and a Unix. It is tested on Linux, and known to compile for macOS and FreeBSD.
+//! - It adds about 60 crates to those of tokio.
+//! - **It turns on `preserve_order` and `float_roundtrip` of serde_json, for your whole program.**
+//!   So `json!({"b": 1, "a": 2})` keeps its order and is no longer sorted. That changes hashes and
+//!   snapshots of JSON; `Value::sort_all_objects` gives the old order.
+//! - foca, its SWIM, has the licence MPL-2.0. That covers foca's own files, and not your program.
+//! - bincode 2 is no longer maintained (RUSTSEC-2025-0141). flip pins its version.
+//!
+//! If you run `cargo deny`, add this to your `deny.toml`:
+//!
+//! ```toml
+//! [advisories]
+//! ignore = ["RUSTSEC-2025-0141"]
+//!
+//! [licenses]
+//! allow = ["Apache-2.0", "MIT", "Unicode-3.0", "Zlib"]
+//! exceptions = [{ crate = "foca", allow = ["MPL-2.0"] }]
+//! ```
 #![forbid(unsafe_code)]
 #![warn(missing_docs, missing_debug_implementations)]
 

@@ -115,7 +115,8 @@ pub enum Change {
     Updated(Member),
     /// It has called [`Cluster::leave`](crate::Cluster::leave).
     Left(Member),
-    /// A majority of the voters has found it silent, or it has restarted without leaving.
+    /// A majority of the voters has found it silent, or it has restarted without leaving. A member
+    /// that was paused or cut off may get this for itself, and then joins again.
     Died(Member),
     /// This process does not reach a majority of the voters. Its leases run out, and its list of
     /// members may be stale.

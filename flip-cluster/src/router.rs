@@ -5,20 +5,14 @@ use std::collections::HashMap;
 use std::fmt::{self, Display};
 use std::ops::Deref;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use flip_runtime::os::lock;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
-use tokio::time::timeout;
 
 use crate::error::Error;
 use crate::lease::Lease;
 use crate::member::Member;
 use crate::system::{Item, System};
-
-/// The pause before a request goes to the same owner again. It doubles up to the second.
-const FIRST_RETRY_DELAY: Duration = Duration::from_millis(10);
-const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A system whose items have a state `S`, from
 /// [`SystemBuilder::serve`](crate::SystemBuilder::serve). Cheap to clone.
@@ -50,9 +44,8 @@ impl<T: Item, S> Router<T, S> {
     /// Answers a request: by `here` if this process serves the item, and else by `forward`, which
     /// gets the owner. While the item moves, it waits.
     ///
-    /// `forward` is called again if it fails, and is dropped and called again if the item gets
-    /// another owner meanwhile. **So a request may arrive twice.** That may go on for ever, so wrap
-    /// it in a [`timeout`].
+    /// It tries again as [`System::forward`] does. **So a request may arrive twice.** That may go
+    /// on for ever, so wrap it in a [`timeout`](tokio::time::timeout).
     ///
     /// # Errors
     /// As [`System::wait_for_owner`].
@@ -66,34 +59,35 @@ impl<T: Item, S> Router<T, S> {
         Here: Future<Output = R>,
         Forward: Future<Output = Result<R, E>>,
     {
-        let mut delay = FIRST_RETRY_DELAY;
-        loop {
-            if let Some(local) = self.local(item) {
-                return Ok(here(local).await);
-            }
-            let owner = self.system.wait_for_owner(item).await?;
-            let next_owner = || self.system.wait_for_owner_except(item, Some(&owner));
-
-            if !self.system.is_me(&owner) {
-                // An owner that has died may never answer.
-                tokio::select! {
-                    biased;
-                    result = forward(owner.clone()) => match result {
-                        Ok(response) => return Ok(response),
-                        Err(error) => tracing::debug!(%item, %owner, %error, "cannot forward a request"),
-                    },
-                    next = next_owner() => drop(next?),
-                }
-            } else if let Some(local) = self.local(item) {
-                return Ok(here(local).await);
-            }
-
-            if let Ok(next) = timeout(delay, next_owner()).await {
-                next?;
-            }
-            delay = MAX_RETRY_DELAY.min(delay * 2);
+        if let Some(local) = self.local(item) {
+            return Ok(here(local).await);
         }
+
+        let reach = |owner: Member| {
+            // The item may have come here meanwhile.
+            let local = self.local(item);
+            let response = (local.is_none() && !self.system.is_me(&owner)).then(|| forward(owner));
+            async move {
+                match response {
+                    Some(response) => response.await.map(Reached::Owner).map_err(|error| error.to_string()),
+                    None => local.map(Reached::Here).ok_or_else(|| "it is leaving this process".to_owned()),
+                }
+            }
+        };
+
+        // `here` runs after the retries, because it must not be dropped when the owner changes.
+        let local = match self.system.forward(item, reach).await? {
+            Reached::Here(local) => local,
+            Reached::Owner(response) => return Ok(response),
+        };
+        Ok(here(local).await)
     }
+}
+
+/// Where a request has found its item.
+enum Reached<T, S, R> {
+    Here(Local<T, S>),
+    Owner(R),
 }
 
 impl<T, S> Clone for Router<T, S> {

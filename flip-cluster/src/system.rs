@@ -8,12 +8,15 @@ use std::fmt::{self, Display};
 use std::marker::PhantomData;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use flip_core::catalog::Edit;
 use flip_core::internal::Model;
 use flip_core::internal::{Declaration, DeclarationKind, EditScope, check_system_names, is_shard_of};
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::timeout;
 
 use crate::agent::{AgentRef, DeclaredSystem, Handler, HandlerLimits, Request, SystemView};
 use crate::error::Error;
@@ -23,6 +26,9 @@ use crate::owners::Owners;
 
 /// The most items of one declaration.
 pub(crate) const MAX_ITEMS: usize = 10_000;
+/// The pause before a request goes to the same owner again. It doubles up to the second.
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(10);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A value that can be an item: members exchange it as text of up to 255 bytes. Everything with
 /// `Display` and `FromStr` has this trait.
@@ -30,8 +36,9 @@ pub trait Item: Display + FromStr + Send + Sync + 'static {}
 
 impl<T: Display + FromStr + Send + Sync + 'static> Item for T {}
 
-/// The number of a shard, from 0.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// The number of a shard, from 0. For serde it is that number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
 pub struct Shard(pub u32);
 
 impl Display for Shard {
@@ -113,11 +120,54 @@ impl<T: Item> System<T> {
         self.wait_for_owner_except(item, None).await
     }
 
-    pub(crate) async fn wait_for_owner_except(
+    /// Sends a request to the [owner](Self::owner) of an item, as a gateway does. `send` gets the
+    /// owner, which may be this process if it runs the system. While the item moves, it waits.
+    ///
+    /// `send` is called again if it fails, and is dropped and called again if the item gets another
+    /// owner meanwhile. **So a request may arrive twice.** That may go on for ever, so wrap it in a
+    /// [`timeout`]. It also waits for an item that the system does not [contain](Self::contains).
+    ///
+    /// ```no_run
+    /// # async fn get_cart(_: flip::Member, _: &str) -> std::io::Result<String> { Ok(String::new()) }
+    /// # async fn run(cluster: flip::Cluster) -> Result<(), flip::Error> {
+    /// let carts = cluster.system("carts").shards(64).observe().await?;
+    /// let cart = carts.forward(&carts.shard_of("alice"), |owner| get_cart(owner, "alice")).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`System::wait_for_owner`].
+    pub async fn forward<R, E: Display, Response>(
         &self,
         item: &T,
-        except: Option<&Member>,
-    ) -> Result<Member, Error> {
+        mut send: impl FnMut(Member) -> Response,
+    ) -> Result<R, Error>
+    where
+        Response: Future<Output = Result<R, E>>,
+    {
+        let mut delay = FIRST_RETRY_DELAY;
+        loop {
+            let owner = self.wait_for_owner(item).await?;
+            let next_owner = || self.wait_for_owner_except(item, Some(&owner));
+
+            // An owner that has died may never answer.
+            tokio::select! {
+                biased;
+                result = send(owner.clone()) => match result {
+                    Ok(response) => return Ok(response),
+                    Err(error) => tracing::debug!(%item, %owner, %error, "cannot forward a request"),
+                },
+                next = next_owner() => drop(next?),
+            }
+
+            if let Ok(next) = timeout(delay, next_owner()).await {
+                next?;
+            }
+            delay = MAX_RETRY_DELAY.min(delay * 2);
+        }
+    }
+
+    async fn wait_for_owner_except(&self, item: &T, except: Option<&Member>) -> Result<Member, Error> {
         let name = item.to_string();
         let is_member = self.owners_changed.has_changed().is_ok();
         if is_member && self.kind == DeclarationKind::Shards && !is_shard_of(&name, self.count) {
@@ -131,7 +181,7 @@ impl<T: Item> System<T> {
             if let Some(owner) = self.view.owners.load().of_name(&name).filter(|it| Some(it) != except) {
                 return Ok(owner);
             }
-            changes.changed().await.map_err(|_| Error::stopped())?;
+            changes.changed().await.map_err(|_| self.agent.stopped_error())?;
         }
     }
 
@@ -145,6 +195,18 @@ impl<T: Item> System<T> {
     pub fn items(&self) -> Vec<T> {
         // An operator may have added an item that is not of this type.
         self.view.owners.load().names().filter_map(|name| name.parse().ok()).collect()
+    }
+
+    /// Returns whether an item is among the [`items`](Self::items), without making that list.
+    pub fn contains(&self, item: &T) -> bool {
+        self.view.owners.load().contains(&item.to_string())
+    }
+
+    /// Returns the items whose handlers fail in this process, each as text and with its last error.
+    /// An item is listed for a minute after a failure, and while this member has
+    /// [given it up](crate::Health::failing). It never waits.
+    pub fn failing(&self) -> Vec<(String, Error)> {
+        self.view.failures()
     }
 
     /// Returns the changes of the owners, beginning with the present ones.
@@ -216,7 +278,7 @@ impl<T: Item> System<T> {
     pub async fn stop(&self) -> Result<(), Error> {
         let (reply, response) = oneshot::channel();
         self.agent.send(Request::Stop { system: self.name.to_string(), view: Arc::clone(&self.view), reply });
-        response.await.unwrap_or_else(|_| Err(Error::stopped()))
+        response.await.unwrap_or_else(|_| Err(self.agent.stopped_error()))
     }
 
     /// Returns a handle that does not keep this process a member, as
@@ -232,7 +294,9 @@ impl<T: Item> System<T> {
         if self.kind != DeclarationKind::Spread {
             return Err(Error::invalid(format!("the items of {} are fixed; use `spread`", self.name)));
         }
-        self.agent.edit(plan).await
+        self.agent.edit(plan).await?;
+        // The caller may go on to ask for the item.
+        self.agent.wait_for_snapshot().await
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::fmt::{self, Display};
+use std::future::pending;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,7 +51,7 @@ impl Cluster {
     ///     let carts = load(lease.item()).await?;
     ///     lease.ready();
     ///     lease.revoked().await;
-    ///     carts.flush().await
+    ///     if lease.has_time_to_finish() { carts.flush().await } else { Ok(()) }
     /// }
     ///
     /// # async fn run(cluster: flip::Cluster) -> Result<(), flip::Error> {
@@ -168,8 +169,8 @@ impl<T: Item> SystemBuilder<T> {
     /// a minute by default and counts from the start of the load. Loads wait for each other while
     /// the process is short of processor time, or above [`max_loads`](Self::max_loads).
     ///
-    /// When the item has to move, `save` gets the state after the last request
-    /// has dropped it. If the lease runs out, the state is only dropped.
+    /// When the item has to move, `save` gets the state after the last request has dropped it. If
+    /// the lease is [lost](Lease::has_time_to_finish), the state is only dropped.
     ///
     /// # Errors
     /// As [`run`](Self::run).
@@ -205,6 +206,11 @@ impl<T: Item> SystemBuilder<T> {
                 drop(turn);
 
                 let state = open.serve_until_revoked(lease.clone(), state).await;
+                if !lease.has_time_to_finish() {
+                    // A save would be torn. To return would count as finished, so flip is left to
+                    // drop this handler, and to report that.
+                    return pending().await;
+                }
                 save(lease, state).await.map_err(Into::<BoxError>::into)
             }
         };
@@ -227,9 +233,9 @@ impl<T: Item> SystemBuilder<T> {
         self.declare(Some(handler)).await
     }
 
-    /// Lets this member know the owners without getting any item, as a gateway needs. It adds
-    /// nothing to the cluster, so the items have no owners until another member [runs](Self::run)
-    /// the system.
+    /// Lets this member know the owners, and [forward](System::forward) requests to them, without
+    /// getting any item, as a gateway needs. It adds nothing to the cluster, so the items have no
+    /// owners until another member [runs](Self::run) the system.
     ///
     /// # Errors
     /// If the name or an item is not valid, this process has used the name already, or the cluster

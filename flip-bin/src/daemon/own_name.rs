@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use flip_core::catalog::{LocalSettings, StartupState};
 use flip_core::config::{AUTO, Config, HostName, ResolvedHosts, is_routable};
+use flip_core::internal::own_address;
 use flip_systems::internal::lookup::resolve_host;
 use flip_systems::internal::udp::is_local_address;
 use tokio::time::{sleep, timeout};
@@ -147,12 +148,12 @@ async fn source_address_to_peers(own: &HostName, config: &Config) -> Option<IpAd
         let lookups = async {
             for host in names {
                 all.extend(resolve_host(&host.name).await.unwrap_or_default());
-                if !all.is_empty() {
+                if all.iter().any(is_routable) {
                     break;
                 }
             }
         };
         let _ = timeout(RESOLVE_TIMEOUT, lookups).await;
     }
-    all.into_iter().filter(is_routable).filter_map(source_address).find(is_routable)
+    own_address(all.into_iter().map(source_address)).filter(is_routable)
 }

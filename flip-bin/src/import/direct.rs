@@ -11,6 +11,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::Path;
 
 use flip_core::config;
+use flip_core::internal::own_address;
 use flip_systems::flip::files;
 
 pub use self::local_address::{sole_local_address, source_address};
@@ -93,8 +94,8 @@ fn resolve_servers(
 
     // Many hosts resolve their own name to a loopback address. Replace such an address by the one
     // from which this host reaches another server.
-    let other = cluster.servers.iter().filter_map(|server| server.ip).find(|ip| !ip.is_loopback());
-    if let Some(own) = other.and_then(source_address) {
+    let sources = cluster.servers.iter().map(|server| server.ip.and_then(source_address));
+    if let Some(own) = own_address(sources).filter(config::is_routable) {
         for server in &mut cluster.servers {
             if server.ip.is_some_and(|ip| ip.is_loopback()) {
                 server.ip = Some(own);

@@ -217,9 +217,15 @@ impl Agent {
     fn report_failure(&mut self, driver: &mut Driver, item: ItemId, error: &HandlerError) {
         let text = format!("the handler of {} {error}", full_name(&driver.node, item));
         if let Some(at) = driver.node.item_ref(item) {
-            let system = &driver.node.model().systems[at.system].name;
-            self.log.handler_failed(system, &text, self.env.now());
-            self.metrics.count_failure(system);
+            let system = &driver.node.model().systems[at.system];
+            let (name, now) = (&system.items[at.item].name, self.env.now());
+            self.log.handler_failed(&system.name, name, &error.to_string(), now);
+            self.metrics.count_failure(&system.name);
+
+            if let Some(declared) = self.systems.get(&system.name) {
+                let error = Error::new(ErrorKind::HandlerFailed, text).caused_by(error.source());
+                self.failures.insert(item, &declared.view, name, error, now);
+            }
         } else {
             // A removed item does not run again, so this line needs no limit.
             tracing::warn!("{text}");

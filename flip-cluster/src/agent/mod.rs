@@ -14,6 +14,7 @@
 //! own.
 
 mod declarations;
+mod failures;
 mod handle;
 mod handlers;
 mod health;
@@ -52,6 +53,7 @@ use flip_runtime::state::StoreCallback;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
+use self::failures::RecentFailures;
 pub(crate) use self::handle::{AgentHandle, AgentRef};
 use self::handlers::RunningHandlers;
 use self::hooks::{HookProgress, Release, UnfinishedHandlers, hook_done, item_id};
@@ -144,6 +146,7 @@ struct Agent {
     resigned: BTreeSet<ItemId>,
     /// The items that were given up here because their handlers kept failing.
     failing: BTreeSet<ItemId>,
+    failures: RecentFailures,
     /// The handlers that have not finished since this member began to leave.
     unfinished: UnfinishedHandlers,
     /// Detects that the program's runtime is blocked, so that its handlers cannot run.
@@ -187,6 +190,7 @@ impl Agent {
             releases: JoinSet::new(),
             resigned: BTreeSet::new(),
             failing: BTreeSet::new(),
+            failures: RecentFailures::default(),
             unfinished: UnfinishedHandlers::default(),
             watchdog: settings.watchdog.map(Watchdog::new),
             membership: Arc::default(),
@@ -228,6 +232,7 @@ impl Agent {
         self.releases = JoinSet::new();
         self.resigned.clear();
         self.failing.clear();
+        self.failures = RecentFailures::default();
 
         self.health.store(Arc::new(Health::OUTSIDE));
         for system in self.systems.values_mut() {
@@ -399,6 +404,7 @@ impl EffectHandler for Agent {
         let node = &driver.node;
         let now = self.env.now();
         let next_renewal = self.handlers.renew(node, now);
+        let next_failure = self.failures.expire(node, &self.failing, now);
 
         let voters = node.voter_count(now);
         self.note_isolation(node, voters);
@@ -414,7 +420,10 @@ impl EffectHandler for Agent {
             instrumentation.on_turn_end(node);
         }
 
-        [next_probe, next_loads, next_expiry, next_renewal, next_snapshot].into_iter().flatten().min()
+        [next_probe, next_loads, next_expiry, next_renewal, next_failure, next_snapshot]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn grace_period(&self) -> Duration {

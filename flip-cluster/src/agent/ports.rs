@@ -5,7 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flip_core::config::DEFAULT_PORT;
+use flip_core::config::{DEFAULT_PORT, SeedAddress};
+use flip_core::internal::own_address;
 use flip_runtime::environment::{Endpoint, Host, HostSockets};
 use flip_runtime::internal::source_address;
 use flip_runtime::join::resolve;
@@ -49,9 +50,7 @@ pub(super) async fn bind(settings: &Settings) -> Result<Endpoint, Error> {
     let addr = match &settings.advertise {
         Some(text) => parse_address("advertise", text, bound.port())?,
         None if bind.ip().is_unspecified() => {
-            // If no seed resolves yet, the default route decides.
-            let seeds = resolve(&*env, &settings.parse_seeds()?).await.unwrap_or_default();
-            SocketAddr::new(own_address(bind.ip(), seeds)?, bound.port())
+            SocketAddr::new(find_own_address(&env, bind.ip(), &settings.parse_seeds()?).await?, bound.port())
         }
         None => bound,
     };
@@ -91,10 +90,22 @@ async fn bind_tcp_and_udp(addr: SocketAddr) -> io::Result<(UdpPort, TcpListener)
 
 /// Returns the source address of the route to a seed, or else of the default route, in the address
 /// family of `bind`.
-fn own_address(bind: IpAddr, seeds: Vec<SocketAddr>) -> Result<IpAddr, Error> {
-    let targets = seeds.into_iter().chain(DEFAULT_ROUTE_TARGETS);
-    let found = targets.filter(|target| target.is_ipv4() == bind.is_ipv4()).find_map(source_address);
+async fn find_own_address(host: &Host, bind: IpAddr, seeds: &[SeedAddress]) -> Result<IpAddr, Error> {
+    let is_in_family = |target: &SocketAddr| target.is_ipv4() == bind.is_ipv4();
 
+    let mut sources = Vec::new();
+    for seed in seeds {
+        let mut targets = resolve(host, std::slice::from_ref(seed)).await.unwrap_or_default();
+        targets.retain(is_in_family);
+        // A seed that does not resolve yet may be on another host.
+        if targets.is_empty() {
+            sources.push(None);
+        }
+        sources.extend(targets.into_iter().map(source_address));
+    }
+
+    let by_default_route = || DEFAULT_ROUTE_TARGETS.into_iter().filter(is_in_family).find_map(source_address);
+    let found = own_address(sources).or_else(by_default_route);
     found.ok_or_else(|| {
         Error::invalid(
             "cannot find this host's address, because it has no route to a seed; set `advertise` or `bind`",

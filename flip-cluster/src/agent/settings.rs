@@ -13,9 +13,7 @@ use std::time::Duration;
 use flip_core::catalog;
 use flip_core::config::{self, ClusterKey, ConfigOverrides, ConfigSource, JoinConfig, SeedAddress};
 use flip_core::internal::Model;
-use flip_core::internal::{
-    MemberOptions, MemberSettings, MemberTiming, ServerFile, check_fact_limits, check_fact_name,
-};
+use flip_core::internal::{MemberOptions, MemberSettings, MemberTiming, ServerFile, can_publish_facts};
 use flip_core::wire::ring::key_id;
 
 use super::identity;
@@ -197,9 +195,9 @@ impl Settings {
         let mut checked = BTreeMap::new();
         for (key, value) in &self.tags {
             checked.insert(key.clone(), value.clone());
-            check_fact_name(key)
-                .and_then(|()| check_fact_limits(&checked))
-                .map_err(|why| Error::invalid(format!("tag {key:?}: {why}")))?;
+            if !can_publish_facts(&checked) {
+                return Err(Error::of_tag(key));
+            }
         }
         Ok(())
     }

@@ -5,17 +5,19 @@
 //! program's function that serves one item while this member owns it. The handler gets a `Lease`,
 //! and a *grant* is the state behind that.
 
-use std::collections::HashMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use flip_core::internal::{ModelSystem, SystemRole};
+use flip_runtime::os::lock;
 use tokio::sync::{mpsc, watch};
 
 use super::hooks::UnfinishedHandlers;
 use super::task::Handler;
 use super::{OwnerSnapshot, Reply, wake_streams};
+use crate::error::Error;
 use crate::lease::Grant;
 
 /// The state of a system that the agent writes, and the program reads.
@@ -24,6 +26,8 @@ pub(crate) struct SystemView {
     pub(crate) owners: ArcSwap<OwnerSnapshot>,
     /// The leases of the handlers in this process, by the name of the item.
     grants: RwLock<HashMap<Box<str>, Arc<Grant>>>,
+    /// The last errors of the handlers that fail, likewise.
+    failures: Mutex<BTreeMap<String, Error>>,
 }
 
 impl SystemView {
@@ -41,6 +45,18 @@ impl SystemView {
 
     pub(crate) fn remove_grant(&self, item: &str) {
         self.grants.write().unwrap_or_else(PoisonError::into_inner).remove(item);
+    }
+
+    pub(crate) fn failures(&self) -> Vec<(String, Error)> {
+        lock(&self.failures).clone().into_iter().collect()
+    }
+
+    pub(super) fn insert_failure(&self, item: &str, error: Error) {
+        lock(&self.failures).insert(item.to_owned(), error);
+    }
+
+    pub(super) fn remove_failure(&self, item: &str) {
+        lock(&self.failures).remove(item);
     }
 }
 

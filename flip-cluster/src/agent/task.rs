@@ -81,7 +81,11 @@ impl HandlerTask {
         &mut self,
         grace: Option<Duration>,
     ) -> impl Future<Output = Result<(), HandlerError>> + use<> {
-        self.grant.revoke();
+        if grace.is_some_and(|grace| !grace.is_zero()) {
+            self.grant.revoke();
+        } else {
+            self.grant.revoke_without_grace();
+        }
         let task = self.task.take();
 
         async move {
@@ -102,7 +106,7 @@ impl HandlerTask {
 
 impl Drop for HandlerTask {
     fn drop(&mut self) {
-        self.grant.revoke();
+        self.grant.revoke_without_grace();
         // An expiry in the past ends the lease for all its clones, and aborts the task.
         let is_shared = false;
         self.renew(Time::ZERO, is_shared);

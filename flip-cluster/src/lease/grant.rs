@@ -26,6 +26,8 @@ pub(crate) struct Grant {
     /// True if the shared expiry counts for this lease.
     is_shared: AtomicBool,
     is_revoked: watch::Sender<bool>,
+    /// True if it was revoked without a grace period, so that the handler is about to be dropped.
+    is_lost: AtomicBool,
     /// True if the handler has to call `Lease::ready` before it serves requests.
     has_warm_up: bool,
     is_ready: AtomicBool,
@@ -48,6 +50,7 @@ impl Grant {
             shared,
             is_shared: AtomicBool::new(false),
             is_revoked: watch::Sender::new(false),
+            is_lost: AtomicBool::new(false),
             has_warm_up: false,
             is_ready: AtomicBool::new(true),
             has_resigned: AtomicBool::new(false),
@@ -124,8 +127,20 @@ impl Grant {
         self.token == token && !self.is_revoked()
     }
 
+    /// Wakes the handler, which has its grace period to finish.
     pub(crate) fn revoke(&self) {
         self.is_revoked.send_replace(true);
+    }
+
+    /// Wakes the handler, which is about to be dropped.
+    pub(crate) fn revoke_without_grace(&self) {
+        // The handler asks for this as soon as it is woken.
+        self.is_lost.store(true, Ordering::Release);
+        self.revoke();
+    }
+
+    pub(super) fn has_time_to_finish(&self) -> bool {
+        !self.is_lost.load(Ordering::Acquire) && self.is_held()
     }
 
     pub(crate) fn is_revoked(&self) -> bool {

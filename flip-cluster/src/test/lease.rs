@@ -54,7 +54,7 @@ impl TestLease {
     pub fn expire(&self) {
         let is_shared = false;
         self.0.renew(Time::ZERO, is_shared);
-        self.0.revoke();
+        self.0.revoke_without_grace();
     }
 
     /// Returns whether [`Lease::ready`] has been called.

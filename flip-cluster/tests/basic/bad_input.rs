@@ -29,7 +29,7 @@ async fn wrong_settings_are_refused_before_anything_is_sent() {
         (good().expect(4), "expect"),
         (good().forget_after(secs(0)), "forget_after"),
         (good().tag("a=b", 1), "tag \"a=b\""),
-        (good().tag("long", "x".repeat(900)), "900 bytes"),
+        (good().tag("long", "x".repeat(900)), "tag \"long\": a member may have 31 tags"),
     ];
     for (builder, text) in table {
         assert_error(timeout(secs(5), builder.join()).await.expect(text), ErrorKind::InvalidInput, text);
@@ -78,7 +78,8 @@ async fn wrong_calls_change_nothing() {
         (cluster.shards("a b", 1, idle).await.map(drop), "a b"),
         (cluster.spread("long", ["x".repeat(256)], |_| pending()).await.map(drop), "255"),
         (carts.add(Shard(8)).await, "fixed"),
-        (cluster.set_tag("long", "x".repeat(900)).await, "900 bytes"),
+        (cluster.set_tag("long", "x".repeat(900)).await, "tag \"long\": a member may have 31 tags"),
+        (cluster.set_tag("a=b", 1).await, "tag \"a=b\": \"a=b\" is not a valid name"),
         (cluster.broadcast("topic", [0; 995]), "1000 bytes"),
     ];
     for (result, text) in table {
@@ -91,4 +92,25 @@ async fn wrong_calls_change_nothing() {
     assert_error(cluster.set_tag("a", 1).await, ErrorKind::Stopped, "no longer a member");
     assert_error(cluster.broadcast("a", []), ErrorKind::Stopped, "no longer a member");
     assert_error(cluster.shards("late", 1, idle).await, ErrorKind::Stopped, "no longer a member");
+}
+
+#[test]
+fn a_local_cluster_says_that_it_has_ended_with_its_runtime() {
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let cluster = runtime().block_on(flip::Cluster::local()).unwrap();
+
+    runtime().block_on(async {
+        let hint = "call `Cluster::local` in each test";
+        assert_error(cluster.singleton("billing", |_| pending()).await, ErrorKind::Stopped, hint);
+        assert_error(cluster.set_tag("a", 1).await, ErrorKind::Stopped, hint);
+        assert_error(cluster.leave().await, ErrorKind::Stopped, hint);
+    });
+}
+
+#[test]
+fn tokens_and_shards_are_stored_as_numbers() {
+    let stored = serde_json::to_string(&(flip::Token::from(7), Shard(3))).unwrap();
+    assert_eq!(stored, "[7,3]");
+    let (token, shard): (flip::Token, Shard) = serde_json::from_str(&stored).unwrap();
+    assert_eq!((token.get(), shard), (7, Shard(3)));
 }

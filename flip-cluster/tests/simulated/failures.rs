@@ -77,6 +77,63 @@ async fn the_items_of_a_failing_member_move_and_it_tries_ever_less_often() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn items_that_keep_failing_hide_no_further_one_and_are_listed() {
+    let (cluster, warnings) = (Cluster::local().await.unwrap(), Warnings::collect());
+    let handler = |lease: Lease<u32>| async move {
+        Err::<(), _>(if *lease.item() < 5 { "its input is broken" } else { "its password has expired" })
+    };
+    let tenants = cluster.system("tenants").items(1..5).run(handler).await.unwrap();
+    sleep(secs(10)).await;
+
+    tenants.add(5).await.unwrap();
+    let news = "the handler of tenants/5 has failed: its password has expired";
+    until(secs(5), "the log has the new error", || warnings.contains(news)).await;
+    assert_eq!(warnings.text().matches("has failed: ").count(), 2, "{warnings:?}");
+
+    // The list does not flicker while the handlers are tried again.
+    for _ in 0..300 {
+        let failing = tenants.failing();
+        assert_eq!(Vec::from_iter(failing.iter().map(|(item, _)| item)), ["1", "2", "3", "4", "5"]);
+        assert_eq!((failing[4].1.kind(), &*failing[4].1.to_string()), (ErrorKind::HandlerFailed, news));
+        sleep(secs(1)).await;
+    }
+    tenants.remove(&5).await.unwrap();
+    until(secs(5), "a removed item is not listed", || tenants.failing().len() == 4).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_item_that_works_again_is_listed_as_failing_for_a_minute() {
+    let cluster = Cluster::local().await.unwrap();
+    let has_failed = std::sync::atomic::AtomicBool::new(false);
+    let handler = move |_| {
+        let is_first = !has_failed.swap(true, std::sync::atomic::Ordering::Relaxed);
+        async move { if is_first { Err("not yet") } else { pending().await } }
+    };
+    let billing = cluster.system("billing").run(handler).await.unwrap();
+
+    until(secs(5), "it is listed", || billing.failing().len() == 1).await;
+    let listed_for = until(secs(62), "it is no longer listed", || billing.failing().is_empty()).await;
+    assert!(listed_for > secs(59), "{listed_for:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn to_drop_the_last_handle_is_a_warning_unless_the_member_has_left() {
+    for has_left in [true, false] {
+        let (cluster, warnings) = (Cluster::local().await.unwrap(), Warnings::collect());
+        let billing =
+            cluster.singleton("billing", |lease| async move { lease.revoked().await }).await.unwrap();
+        if has_left {
+            cluster.leave().await.unwrap();
+        }
+
+        drop(cluster);
+        assert_eq!(warnings.text(), "");
+        drop(billing);
+        assert_eq!(warnings.contains("has dropped its last `Cluster`"), !has_left, "{warnings:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_member_that_fails_tries_one_item_at_a_time_and_ever_less_often() {
     let (net, judge) = (network(1), Judge::default());
     let all = join_all((1..=4).map(|n| member(&net, n))).await;

@@ -95,6 +95,57 @@ async fn a_request_to_a_dead_owner_goes_to_its_successor() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_gateway_sends_a_request_for_a_silent_owner_to_its_successor() {
+    let net = network(2);
+    let (clusters, routers) = three(&net, &Store::default()).await;
+    let gateway = member(&net, 4).join().await.unwrap();
+    let counters = gateway.system("counters").shards(6).observe().await.unwrap();
+    let shard = shard_on(&routers["m3"]);
+    counters.wait_for_owner(&shard).await.unwrap();
+    net.pause(clusters[2].me().addr());
+
+    let mut asked = Vec::new();
+    let send = |owner: Member| {
+        asked.push(owner.id().to_owned());
+        let local = routers[owner.id()].local(&shard).filter(|_| owner.id() != "m3");
+        async move {
+            let Some(local) = local else { return pending().await };
+            Ok::<_, &str>(increment(local).await)
+        }
+    };
+    assert_eq!(timeout(secs(5), counters.forward(&shard, send)).await.unwrap().unwrap(), 1);
+    assert!(asked.len() == 2 && asked[0] == "m3", "{asked:?}");
+    assert!(counters.contains(&Shard(5)) && !counters.contains(&Shard(6)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_system_contains_an_item_from_its_addition_to_its_removal() {
+    let cluster = Cluster::local().await.unwrap();
+    let tenants = cluster.spread("tenants", [7], |lease| async move { lease.revoked().await }).await.unwrap();
+    assert!(tenants.contains(&7) && !tenants.contains(&8));
+
+    tenants.add(8).await.unwrap();
+    assert!(tenants.contains(&8));
+    tenants.remove(&7).await.unwrap();
+    assert!(!tenants.contains(&7));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_lease_begins_no_save() {
+    let (net, store) = (network(4), Store::default());
+    let (clusters, routers) = three(&net, &store).await;
+    let shard = shard_on(&routers["m3"]);
+    let lease = routers["m3"].system().lease(&shard).unwrap();
+    store.lock().unwrap().clear();
+
+    net.isolate(clusters[2].me().addr());
+    lease.revoked().await;
+    assert!(!lease.has_time_to_finish());
+    sleep(secs(10)).await;
+    assert_eq!(*store.lock().unwrap(), BTreeMap::new());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_move_waits_for_the_requests_that_have_the_state() {
     let store = Store::default();
     let (clusters, routers) = three(&network(3), &store).await;

@@ -311,6 +311,24 @@ pub fn is_routable(ip: &IpAddr) -> bool {
     !(ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() || link_local)
 }
 
+/// Chooses the address at which its peers reach this host. `sources` has the source address of the
+/// route to each peer, or none if that peer's name does not resolve or there is no route.
+///
+/// A loopback address counts only if all peers are on this host, because a list of peers may have
+/// this host's own name.
+pub fn own_address(sources: impl IntoIterator<Item = Option<IpAddr>>) -> Option<IpAddr> {
+    let mut loopback = None;
+    let mut are_all_local = true;
+    for source in sources {
+        match source {
+            Some(ip) if is_routable(&ip) => return Some(ip),
+            Some(ip) if ip.is_loopback() => loopback = loopback.or(source),
+            _ => are_all_local = false,
+        }
+    }
+    loopback.filter(|_| are_all_local)
+}
+
 impl<L: ItemStore> Config<L> {
     /// Returns the servers that have a host name instead of an address, by position.
     pub fn hosts(&self) -> impl Iterator<Item = (usize, &HostName)> {
@@ -321,6 +339,21 @@ impl<L: ItemStore> Config<L> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn loopback_is_the_own_address_only_if_all_peers_are_local() {
+        let table = [
+            ("127.0.0.1 10.0.0.1 10.1.0.1", "10.0.0.1"),
+            ("127.0.0.1 127.0.0.1", "127.0.0.1"),
+            ("127.0.0.1 unresolved", "none"),
+            ("unresolved fe80::1 fd00::1", "fd00::1"),
+            ("", "none"),
+        ];
+        for (sources, expected) in table {
+            let chosen = own_address(sources.split_whitespace().map(|source| source.parse().ok()));
+            assert_eq!(chosen, expected.parse().ok(), "{sources}");
+        }
+    }
     use crate::config::{ConfigOverrides, ConfigSource, load};
 
     fn config(servers: &[(&str, &str)]) -> Config {

@@ -6,8 +6,10 @@
 //! - Lines that come for all items at once are written a few per second, and the rest only at debug
 //!   level.
 //! - Lines that repeat, about stalls, refused datagrams, drift and a program's failing handlers,
-//!   are written once a minute. Their field `left_out` counts the suppressed ones.
+//!   are written once a minute. Their field `left_out` counts the suppressed ones. A handler's
+//!   error that is new is no repeat.
 
+mod handler_errors;
 mod limit;
 
 use std::borrow::Cow;
@@ -19,6 +21,7 @@ use flip_core::event::{ItemState, Reason, Refusal};
 use flip_core::record::{EventLevel, Record};
 use tracing::{debug, error, info, warn};
 
+use self::handler_errors::KnownErrors;
 use self::limit::LogRateLimiter;
 
 /// Logs a record at a level. This is a macro because `tracing` needs the level and the field names
@@ -98,6 +101,8 @@ pub struct EventLogger {
     /// When which address was refused, within [`REPEAT_SUPPRESSION_WINDOW`]. The node reports few
     /// refusals, however many there are.
     recent_refusals: VecDeque<(Time, Option<String>)>,
+    /// By system.
+    handler_errors: BTreeMap<String, KnownErrors>,
     is_for_library: bool,
 }
 
@@ -205,8 +210,13 @@ impl EventLogger {
 
     /// Writes the failure of a program's handler.
     #[doc(hidden)]
-    pub fn handler_failed(&mut self, system: &str, text: &str, now: Time) {
-        match self.admit_unless_repeated(RepeatKey::HandlerFailed(system.to_owned()), now) {
+    pub fn handler_failed(&mut self, system: &str, item: &str, error: &str, now: Time) {
+        let is_new = self.handler_errors.entry(system.to_owned()).or_default().admit(item, error, now);
+        let key = RepeatKey::HandlerFailed(system.to_owned());
+        let left_out = if is_new { Some(self.admit(key, now)) } else { self.admit_unless_repeated(key, now) };
+
+        let text = format!("the handler of {system}/{item} {error}");
+        match left_out {
             Some(left_out) => warn!(left_out, "{text}"),
             None => debug!("{text}"),
         }
@@ -270,8 +280,13 @@ impl EventLogger {
             return None;
         }
 
+        Some(self.admit(key, now))
+    }
+
+    /// Notes that a record is logged, and returns how many of its kind were suppressed before it.
+    fn admit(&mut self, key: RepeatKey, now: Time) -> u64 {
         let previous = self.repeats.insert(key, Repeats { logged_at: now, suppressed: 0 });
-        Some(previous.map_or(0, |repeats| repeats.suppressed))
+        previous.map_or(0, |repeats| repeats.suppressed)
     }
 }
 

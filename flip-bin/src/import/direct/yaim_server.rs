@@ -7,6 +7,8 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::Path;
 
 use anyhow::Context;
+use flip_core::config::is_routable;
+use flip_core::internal::own_address;
 use flip_systems::flip::files::host_name;
 
 use super::is_flip_config;
@@ -48,7 +50,7 @@ impl YaimServer {
         let interface = settings.interface.unwrap_or_else(|| "auto".to_owned());
 
         let file = source.path.display();
-        let Some(ip) = own_address(settings.etcd_endpoints, &interface) else {
+        let Some(ip) = server_address(settings.etcd_endpoints, &interface) else {
             anyhow::bail!(
                 "{file}: cannot determine this server's address: set `interface`, or list a remote etcd member"
             );
@@ -97,10 +99,10 @@ impl YaimServer {
 
 /// Returns the address at which other servers reach this server: the source address toward a member
 /// of etcd on another host, or else the address of `interface`.
-fn own_address(etcd: Vec<String>, interface: &str) -> Option<IpAddr> {
+fn server_address(etcd: Vec<String>, interface: &str) -> Option<IpAddr> {
     let members = etcd.iter().filter_map(|url| resolve_etcd_member(url));
-    let by_route = members.filter_map(|member| source_address(member.ip())).find(|own| !own.is_loopback());
-    by_route.or_else(|| sole_local_address(interface))
+    let by_route = own_address(members.map(|member| source_address(member.ip())));
+    by_route.filter(is_routable).or_else(|| sole_local_address(interface))
 }
 
 fn resolve_etcd_member(url: &str) -> Option<SocketAddr> {

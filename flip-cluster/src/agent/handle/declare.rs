@@ -78,14 +78,13 @@ impl AgentHandle {
         let mut guard = StopUnlessDone { agent: self, name, view: Some(Arc::clone(&system.view)) };
         let (reply, response) = oneshot::channel();
         self.send(Request::Declare { name: name.to_owned(), system, other_versions, reply });
-        response.await.map_err(|_| Error::stopped())??;
+        response.await.map_err(|_| self.stopped_error())??;
 
         // An observer gets none of the items, so it makes no edits.
-        if is_observer {
-            self.wait_for_snapshot().await?;
-        } else {
+        if !is_observer {
             self.write_system(&mut declarations, declaration, warm_up).await?;
         }
+        self.wait_for_snapshot().await?;
         guard.view = None;
         Ok(())
     }
@@ -100,7 +99,7 @@ impl AgentHandle {
         // The voters have to know of a longer warm-up before they give this member items.
         if warm_up > declarations.longest_warm_up {
             let fact = Command::SetFact { key: MEMBER_FACT.into(), value: Some(format_warm_up(warm_up)) };
-            self.command(fact).await.map_err(|error| Error::of_command(error, ErrorKind::InvalidInput))?;
+            self.command(fact).await.map_err(|error| self.command_error(error, ErrorKind::InvalidInput))?;
             declarations.longest_warm_up = warm_up;
         }
 
@@ -169,7 +168,7 @@ impl AgentHandle {
             match result {
                 Ok(_) => break,
                 Err(error) if Instant::now() >= deadline => {
-                    return Err(Error::of_command(error, ErrorKind::TimedOut));
+                    return Err(self.command_error(error, ErrorKind::TimedOut));
                 }
                 // The attempt was refused, and no earlier one is unconfirmed, so there is nothing
                 // to repeat. After any other error, the edits may be in effect here.

@@ -46,6 +46,11 @@ impl OwnerSnapshot {
         self.owner_at(self.system.items.position_of(id)?).cloned()
     }
 
+    pub(crate) fn contains(&self, name: &str) -> bool {
+        let items = &self.system.items;
+        items.position_of(ItemId::of(&self.system.name, name)).is_some_and(|at| at < items.named_len())
+    }
+
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
         self.system.items.iter().take(self.system.items.named_len()).map(|item| item.name.as_str())
     }

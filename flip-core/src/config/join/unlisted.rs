@@ -13,6 +13,7 @@ use std::net::IpAddr;
 use serde_json::{Value, json};
 
 use super::{BIND, SeedAddress};
+use crate::config::hosts::own_address;
 use crate::config::{DEFAULT_PORT, LOCAL_KEYS, to_json};
 
 const JOIN_SYSTEMS: &str = "join_systems";
@@ -41,7 +42,7 @@ pub fn join_config_of_unlisted(
     }
 
     let seeds: Vec<_> = servers.values().filter_map(seed_of_server).collect();
-    let Some(bind) = seeds.iter().find_map(address_towards) else {
+    let Some(bind) = own_address(seeds.iter().map(address_towards)) else {
         return Err(format!(
             "{id} is not in `servers`, and cannot join: it has no route to them; connect this host to their \
              network, or correct their `ip`"

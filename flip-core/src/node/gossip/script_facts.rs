@@ -336,13 +336,10 @@ pub fn check_fact_name(name: &str) -> Result<(), String> {
     Err(format!("{shown:?} is not a valid name; expected 1 to {max} letters, digits, spaces or . _ - /"))
 }
 
-/// Checks that a server can publish all of these facts.
-///
-/// # Errors
-/// One line that names the limits.
-pub fn check_fact_limits(facts: &BTreeMap<String, String>) -> Result<(), String> {
-    let published = ServerScriptFacts { facts: facts.clone(), ..ServerScriptFacts::default() };
-    if published.is_within_limits() { Ok(()) } else { Err(describe_limits()) }
+/// Returns whether these facts have valid names, and are within the limits for one server.
+#[must_use]
+pub fn can_publish_facts(facts: &BTreeMap<String, String>) -> bool {
+    ServerScriptFacts { facts: facts.clone(), ..ServerScriptFacts::default() }.is_within_limits()
 }
 
 fn describe_limits() -> String {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flip_core::config::Config;
-use flip_core::event::{Event, ItemState, Reason};
+use flip_core::event::{Event, ItemState, Reason, Refusal};
 use flip_core::hint::join_names;
 use flip_core::id::ItemId;
 use flip_core::internal::NO_DIFFERENCE;
@@ -18,6 +18,8 @@ use crate::shared::printable;
 
 /// How long after a server's death placement has chosen the successors of its items.
 const PLACEMENT_DELAY: Duration = Duration::from_millis(300);
+/// How long after a server's goodbye its last datagrams may still arrive.
+const GOODBYE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Follows the events of a node, and writes those that are part of the story.
 #[derive(Default)]
@@ -31,6 +33,8 @@ pub struct Story {
     /// This server has had a quorum, or has said for whom it waits.
     is_past_start: bool,
     is_leaving: bool,
+    /// When a server has last said goodbye.
+    last_goodbye: Option<Time>,
 }
 
 impl Story {
@@ -48,6 +52,14 @@ impl Story {
             (Event::MemberUp { .. }, Some(server)) => self.seen.extend([server.clone()]),
             (Event::MemberDown { .. }, Some(server)) if !self.seen.contains(server) => {
                 write(EventLevel::Info, &format!("{server} has not been seen yet, and gets no items"));
+                return true;
+            }
+            (Event::MemberLeft { .. }, _) => self.last_goodbye = Some(now),
+            // A removed server is no longer in the config when it repeats its goodbye. A stranger
+            // keeps sending, and is logged then.
+            (Event::Refused { why: Refusal::Sender, .. }, _)
+                if self.last_goodbye.is_some_and(|at| now.since(at) < GOODBYE_PERIOD) =>
+            {
                 return true;
             }
             // At a reboot, the checked service stops together with flip.

@@ -128,7 +128,7 @@ impl<T: Item> System<T> {
     /// [`timeout`]. It also waits for an item that the system does not [contain](Self::contains).
     ///
     /// ```no_run
-    /// # async fn get_cart(_: flip::Member, _: &str) -> std::io::Result<String> { Ok(String::new()) }
+    /// # async fn get_cart(_: flip::Member, _: &str) -> std::io::Result<u32> { Ok(0) }
     /// # async fn run(cluster: flip::Cluster) -> Result<(), flip::Error> {
     /// let carts = cluster.system("carts").shards(64).observe().await?;
     /// let cart = carts.forward(&carts.shard_of("alice"), |owner| get_cart(owner, "alice")).await?;

@@ -387,8 +387,8 @@ pub enum Effect {
     Check(CheckCall),
     /// Call the `observe` of an item's script.
     Monitor { id: ItemId, item: ItemRef },
-    /// Find the resources of a service that run on this host outside of flip. Only a driver that has
-    /// set `HostSetup::inspects_host` is asked.
+    /// Find the resources of a service that run on this host outside of flip. Only a driver that
+    /// has set `HostSetup::inspects_host` is asked.
     ProbeResources { id: ItemId, item: ItemRef },
     /// Find out what this host lacks to bring up the items of a config that is not in use. Only a
     /// driver that has set `HostSetup::inspects_host` is asked.

@@ -98,7 +98,8 @@ fn objection_to_stop(client: &ApiClient, server: &str) -> Result<Option<String>,
 }
 
 /// Returns how long the services that a server had in the status `before` took to stop. Each
-/// failover waits for the whole `stop_timeout`, and a drain is the safe way to learn which one fits.
+/// failover waits for the whole `stop_timeout`, and a drain is the safe way to learn which one
+/// fits.
 fn describe_stops(client: &ApiClient, server: &str, before: &Status) -> Vec<String> {
     let leased = before.items.iter().filter(|item| item.isolated == "drop" && is_held_by(item, server));
     let names: Vec<_> = leased.map(|item| format!("{}/{}", item.system, item.item)).collect();

@@ -57,7 +57,8 @@ impl Timing {
     }
 }
 
-/// Formats an estimate, rounded to tens of milliseconds from 100 ms on, and to hundreds from 1 s on.
+/// Formats an estimate, rounded to tens of milliseconds from 100 ms on, and to hundreds from 1 s
+/// on.
 fn format_estimate(span: Duration) -> String {
     let ms = millis(span);
     let step = match ms {

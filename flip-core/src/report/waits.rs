@@ -121,7 +121,8 @@ impl WaitReason {
             ),
             Self::Releasing { from } => format!("{from} must release the item first"),
             Self::FormerHolder { from, to, in_ms } => {
-                // Whole seconds, because each change of a hint is sent to the watchers of the status.
+                // Whole seconds, because each change of a hint is sent to the watchers of the
+                // status.
                 let wait = format_millis(in_ms.next_multiple_of(1000));
                 format!("{name} starts on {to} in {wait}; {from} may still be stopping it")
             }

@@ -1,5 +1,5 @@
-//! Routes that stop, start, restart, pause and resume one item, and that report on the resources and
-//! stops of services.
+//! Routes that stop, start, restart, pause and resume one item, and that report on the resources
+//! and stops of services.
 
 use axum::Extension;
 use axum::extract::State;

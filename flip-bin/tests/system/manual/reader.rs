@@ -14,7 +14,8 @@ use flip_core::why::{ItemExplanation, MoveKind};
 use super::site::Site;
 use crate::support::forecast_of;
 
-/// These warnings are right on a machine that others use too: it stalls, and draws out a short wait.
+/// These warnings are right on a machine that others use too: it stalls, and draws out a short
+/// wait.
 const SLOW_MACHINE_WARNINGS: [&str; 4] = [
     "this process was paused",
     "waiting for health checks",

@@ -19,7 +19,8 @@ impl Observer<'_> {
         })
     }
 
-    /// Returns the copies on a server that make the cluster `degraded`, as entries of its `troubles`.
+    /// Returns the copies on a server that make the cluster `degraded`, as entries of its
+    /// `troubles`.
     pub(super) fn copy_problems(&self, server: usize) -> impl Iterator<Item = (String, String)> {
         let copies = self.items.unwanted_copies(self.base);
         let faults = copies.filter(move |(_, on, copy)| *on == server && (copy.is_new || copy.is_exclusive));

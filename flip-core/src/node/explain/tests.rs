@@ -1,4 +1,4 @@
-//! What the status, `flip why` and the metrics say in everyday situations.
+//! Tests the words of the status, `flip why` and the metrics in everyday situations.
 
 use serde_json::json;
 

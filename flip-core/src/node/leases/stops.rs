@@ -279,8 +279,9 @@ impl NodeLeases {
         self.wait_for_forgotten(cx, item.id, stop, now).max(self.voter.nothing_new_until().since(now))
     }
 
-    /// Returns how long it takes until enough of these `voters` grant an item that a silent `holder`
-    /// has had. A voter that has not refused this node is taken to have this node's own promise.
+    /// Returns how long it takes until enough of these `voters` grant an item that a silent
+    /// `holder` has had. A voter that has not refused this node is taken to have this node's own
+    /// promise.
     pub(crate) fn wait_for_silent_holder(
         &self,
         cx: &Ctx,

@@ -102,8 +102,8 @@ impl Observer<'_> {
         Some(hint)
     }
 
-    /// Returns a hint if this server has had no quorum yet, while the others may still be booting or
-    /// being installed. A forced removal would then begin a second cluster.
+    /// Returns a hint if this server has had no quorum yet, while the others may still be booting
+    /// or being installed. A forced removal would then begin a second cluster.
     pub(super) fn first_quorum_hint(&self) -> Option<OperatorHint> {
         let LowerLayers { cx, members, .. } = self.base;
         let is_new = self.cluster.catalog().is_some_and(|catalog| !catalog.is_complete());

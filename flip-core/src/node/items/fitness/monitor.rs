@@ -11,9 +11,9 @@
 //! services. So an early call of another script starts no repair until the item has been found
 //! once.
 //!
-//! The driver watches the units of `services`, and the call comes at once if one crashes. That saves
-//! the wait for the interval, but does not move the service any sooner: it is repaired for as much
-//! longer as its repairs have come early.
+//! The driver watches the units of `services`, and the call comes at once if one crashes. That
+//! saves the wait for the interval, but does not move the service any sooner: it is repaired for as
+//! much longer as its repairs have come early.
 //!
 //! An item that was missing counts as not served until `observe` finds it again. An error of
 //! `observe` stops nothing, but `fall` errors in a row are a fault that the status reports.
@@ -144,7 +144,8 @@ impl Items {
         self.repair_or_give_up(base, at, now);
     }
 
-    /// Decides on an item that `observe` has missed. Its next step acts on the flags that are set here.
+    /// Decides on an item that `observe` has missed. Its next step acts on the flags that are set
+    /// here.
     fn repair_or_give_up(&mut self, base: &mut LowerLayers, at: ItemRef, now: Time) {
         // `drift` counts how often something other than flip has changed the item. The changes are
         // "in a row" while less than `DRIFT_WINDOW` lies between them.

@@ -326,8 +326,8 @@ impl Items {
         base.gossip.revision += 1;
     }
 
-    /// A starting daemon takes down what it finds of a service. It spares only the one copy with which
-    /// the service can begin.
+    /// A starting daemon takes down what it finds of a service. It spares only the one copy with
+    /// which the service can begin.
     fn settle_leftover(&mut self, base: &LowerLayers, at: ItemRef) {
         let is_spared = self.may_begin_with_copy(base, base.cx.config.me, at);
         let Some(probe) = self.copies.own.get_mut(&base.cx.item_id(at)) else { return };

@@ -23,8 +23,8 @@ pub(super) struct Definitions {
     pub(super) promised: PromisedDefinitions,
     /// The items that have an unclean flag, which blocks as a promise does.
     pub(super) unclean: BTreeSet<ItemId>,
-    /// The items whose ended definition has expired without a release. Its holder may yet report that
-    /// it has failed to stop.
+    /// The items whose ended definition has expired without a release. Its holder may yet report
+    /// that it has failed to stop.
     pub(super) unreleased: BTreeSet<ItemId>,
 }
 

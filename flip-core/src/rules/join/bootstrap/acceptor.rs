@@ -38,7 +38,8 @@ impl<'a> Bootstrap<'a> {
             codec::encode(&self.own_state.vote, &mut vote_to_store);
         }
 
-        // A request with another digest may be from an older release, which knows only its own kind.
+        // A request with another digest may be from an older release, which knows only its own
+        // kind.
         let digest = if digest == self.own_state.digest { digest } else { self.ordered_digest };
         let response = SeedMessage { nonce, digest, ..self.own_state.clone() };
         Some((response.seal(&self.file.config, Answer, self.rng.random()), vote_to_store))

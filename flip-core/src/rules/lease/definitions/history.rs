@@ -178,8 +178,8 @@ impl DefinitionHistory {
         }
     }
 
-    /// Records the same for all that had ended when an item's current definition began, because that
-    /// one has a holder.
+    /// Records the same for all that had ended when an item's current definition began, because
+    /// that one has a holder.
     pub(crate) fn end_promises_before(&mut self, id: ItemId) {
         let Some(began) = self.current.get(&id).map(|current| current.revisions.start) else { return };
         for ended in self.ended.values_mut().filter(|it| it.may_be_promised && it.revisions.end <= began) {

@@ -11,8 +11,8 @@ type Resource = Map<String, Value>;
 /// The resources of the config before an edit.
 pub(super) struct KnownResources {
     by_item: SortedMap<ItemId, Vec<Resource>>,
-    /// Those that their items have lost. Only these count for another item, because several items may
-    /// have the same script, which then runs something else for each.
+    /// Those that their items have lost. Only these count for another item, because several items
+    /// may have the same script, which then runs something else for each.
     lost: Vec<Resource>,
 }
 

@@ -264,12 +264,12 @@ impl Items {
     }
 
     fn begin_probe(&mut self, base: &mut LowerLayers, at: ItemRef) {
-        let (id, state) = (base.cx.item_id(at), self.table.local_state(at));
+        let (id, is_here) = (base.cx.item_id(at), self.runs_on(base, base.cx.config.me, at));
         // The service that has taken over a copy would leave for its home until it has a stay.
         let keeps_copy = self.assignment.has_unrecorded_stay(base, at);
         let Some(probe) = self.copies.own.get_mut(&id) else { return };
 
-        if matches!(state, ItemState::Acquiring | ItemState::Active) {
+        if is_here {
             let copy = probe.copy.clone().filter(|_| keeps_copy);
             self.record_copy(base, at, copy);
         } else {
@@ -284,8 +284,8 @@ impl Items {
         id: ItemId,
         copies: Vec<ResourceCopy>,
     ) {
-        let Some((at, probe)) = base.cx.find_item(id).zip(self.copies.own.get_mut(&id)) else { return };
-        let is_here = matches!(self.table.local_state(at), ItemState::Acquiring | ItemState::Active);
+        let Some((at, probe)) = base.cx.find_item(id).zip(self.copies.own.get(&id)) else { return };
+        let is_here = self.runs_on(base, base.cx.config.me, at);
         match probe.run {
             ProbeRun::Running if !is_here => {
                 let copy = probe.choose(copies);

@@ -34,6 +34,8 @@ use crate::rules::lease::{MAX_KERNEL_EXPIRY_DELAY, max_requested_lease, quaranti
 /// How long a release message waits while other hooks run, so that the releases which those hooks
 /// cause can share its datagram.
 const RELEASE_BATCH_DELAY: Duration = Duration::from_millis(10);
+/// How long an item that has become "drop" waits for its first lease, once the voters can grant it.
+const FIRST_CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The result of the check of one lease.
 struct CheckedLease {
@@ -240,8 +242,10 @@ impl Items {
             match (needed_lease, base.needs_lease(at)) {
                 (false, true) if self.table.local_state(at) == ItemState::Active => {
                     // The item is here without a lease. It may stay for as long as a voter that has
-                    // just started refuses to grant one.
-                    let wait = quarantine_duration(max_requested_lease(&base.cx.config));
+                    // just started refuses to grant one. The claim after that takes time too,
+                    // because the voters write its fencing token to their disks.
+                    let wait =
+                        quarantine_duration(max_requested_lease(&base.cx.config)) + FIRST_CLAIM_TIMEOUT;
                     base.leases.first_lease_deadlines.insert(position, base.cx.now + wait);
                     // Recording the lifetime as infinite makes sure that the address gets a new one
                     // from its lease, whatever lifetime it had before.

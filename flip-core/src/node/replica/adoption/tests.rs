@@ -686,6 +686,33 @@ fn another_isolation_policy_moves_nothing() {
     }
 }
 
+/// The voters grant nothing at first. After that, a grant still has to reach their disks and the
+/// holder.
+#[test]
+fn what_becomes_drop_just_after_the_start_stays_although_the_first_grants_are_late() {
+    let slow = |config: &mut Config| config.timing = crate::config::Profile::Lan.timing(3);
+    let mut net = start("abc", &["x"], slow);
+    let started = net.now;
+    net.run_until(|net| net.holders() == [0]);
+    net.ran();
+    for (node, me) in ['a', 'b', 'c'].into_iter().enumerate() {
+        let mut changed = config("abc", me, &["x"]);
+        slow(&mut changed);
+        dropped(&mut changed);
+        net.adopt(node, changed);
+    }
+
+    let quarantine = crate::rules::lease::quarantine_duration(net[0].config().lease);
+    net.run((started + quarantine - MS(10)).since(net.now));
+    [1, 2].into_iter().for_each(|voter| net.freeze(voter));
+    net.run(MS(400));
+    [1, 2].into_iter().for_each(|voter| net.thaw(voter));
+
+    net.run(5 * SECOND);
+    assert_eq!(net.ran(), []);
+    assert!(net[0].status(net.now).items[0].lease_ms > Some(0));
+}
+
 /// An item that has just become "drop" is released if no majority grants a lease.
 #[test]
 fn what_becomes_drop_where_nobody_grants_a_lease_goes() {

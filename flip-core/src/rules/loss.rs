@@ -91,6 +91,48 @@ struct PeerPingStats {
     /// When the last answer came.
     last_pong: Option<Time>,
     round_trip: Option<RoundTrip>,
+    outage: LastOutage,
+}
+
+/// Tells which answers measure a path. A request from the time of an outage may have waited for its
+/// end, in TCP's retransmissions or in the queue of ARP. Its answer would make the path look slow,
+/// and so delay the next verdict.
+#[derive(Clone, Copy, Debug, Default)]
+enum LastOutage {
+    #[default]
+    None,
+    /// The peer is down, and has not answered since.
+    Lasting,
+    /// It has answered again at this time, and so far only to earlier requests.
+    JustEnded(Time),
+    /// It has answered a later request too.
+    Ended(Time),
+}
+
+impl LastOutage {
+    fn begin(&mut self) {
+        // A peer that is down again before any measurement may really be that slow, so its next
+        // answers have to count.
+        if !matches!(self, Self::JustEnded(_)) {
+            *self = Self::Lasting;
+        }
+    }
+
+    /// Notes an answer to a request of the time `sent`. Returns whether it measures the path.
+    fn on_answer(&mut self, sent: Time, now: Time) -> bool {
+        match *self {
+            Self::None => true,
+            Self::Lasting => {
+                *self = Self::JustEnded(now);
+                false
+            }
+            Self::JustEnded(end) | Self::Ended(end) if sent < end => false,
+            Self::JustEnded(end) | Self::Ended(end) => {
+                *self = Self::Ended(end);
+                true
+            }
+        }
+    }
 }
 
 /// The measured round-trip time of a path.
@@ -151,8 +193,10 @@ impl PingTracker {
     pub(crate) fn note_answer(&mut self, from: usize, sent: Time, now: Time) {
         let path = self.paths.entry(from).or_default();
         path.last_pong = Some(now);
-        RoundTrip::update(&mut path.round_trip, now.since(sent));
-        RoundTrip::update(&mut self.overall, now.since(sent));
+        if path.outage.on_answer(sent, now) {
+            RoundTrip::update(&mut path.round_trip, now.since(sent));
+            RoundTrip::update(&mut self.overall, now.since(sent));
+        }
     }
 
     /// Forgets pings older than `timeout`.
@@ -180,10 +224,11 @@ impl PingTracker {
         self.overall
     }
 
-    /// Notes that a member is down or has left. The silence until its next pong does not count as
-    /// loss.
+    /// Notes that a member is down or has left. The silence until its next pong counts neither as
+    /// loss nor as a round trip.
     pub fn gone(&mut self, server: usize) {
         if let Some(path) = self.paths.get_mut(&server) {
+            path.outage.begin();
             path.last_answered = None;
             path.last_pong = None;
         }
@@ -270,6 +315,27 @@ mod tests {
         let table: Vec<_> =
             [0.05, 0.19, 0.36, 0.51, 0.64, 0.75, 1.0].map(|loss| pings_needed(loss, 8)).into();
         assert_eq!(table, [8, 10, 17, 27, 45, 89, 96]);
+    }
+
+    #[test]
+    fn requests_that_have_waited_for_the_end_of_a_cut_measure_no_round_trip() {
+        let mut pings = PingTracker::default();
+        let answer = |pings: &mut PingTracker, sent, now| {
+            pings.note_answer(0, Time::from_millis(sent), Time::from_millis(now));
+            pings.measured(0).unwrap().expected().as_millis()
+        };
+        assert_eq!(answer(&mut pings, 0, 1), 1);
+
+        pings.gone(0);
+        assert_eq!(answer(&mut pings, 1_000, 4_000), 1);
+        assert_eq!(answer(&mut pings, 4_000, 4_001), 1);
+        assert_eq!(answer(&mut pings, 2_000, 4_500), 1, "TCP has repeated it even later");
+
+        // A path that has become so slow that its server is declared down again and again.
+        pings.gone(0);
+        assert_eq!(answer(&mut pings, 10_000, 12_000), 1);
+        pings.gone(0);
+        assert_eq!(answer(&mut pings, 12_000, 14_000), 2_000);
     }
 
     #[test]

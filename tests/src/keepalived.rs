@@ -40,6 +40,8 @@ pub struct Spec {
     /// The number of further addresses that move with `vip(0)`, from `vip_bench::address(0)` on. They are
     /// not in the advertisements (`virtual_ipaddress_excluded`), which have room for 255.
     pub excluded: usize,
+    /// A further line of `global_defs`.
+    pub setting: &'static str,
 }
 
 impl Default for Spec {
@@ -56,6 +58,7 @@ impl Default for Spec {
             stays: false,
             unicast: false,
             excluded: 0,
+            setting: "",
         }
     }
 }
@@ -69,8 +72,9 @@ impl Spec {
     /// preemption and the way in which it announces an address.
     fn config(&self, host: usize, hosts: usize) -> String {
         let mut text = format!(
-            "global_defs {{\n  router_id h{host}\n  vrrp_version {}\n  enable_script_security\n}}\n",
-            self.version()
+            "global_defs {{\n  router_id h{host}\n  vrrp_version {}\n  enable_script_security\n  {}\n}}\n",
+            self.version(),
+            self.setting
         );
         let families = if self.ip6 { 2 } else { 1 };
         for (id, (k, family)) in

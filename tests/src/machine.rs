@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use rustix::process::Signal;
 
 use crate::lab::{Lab, Process, Who};
 use crate::until::until;
@@ -232,6 +233,14 @@ impl Machine {
     /// When the kernel refuses.
     pub fn power_off(mut self) -> anyhow::Result<()> {
         self.process.kill()
+    }
+
+    /// Like [`Machine::power_off`], for a machine that others still look at.
+    ///
+    /// # Errors
+    /// When the kernel refuses.
+    pub fn kill(&self) -> anyhow::Result<()> {
+        self.process.signal_group(Signal::KILL)
     }
 
     /// Stops all units in order, as before a reboot.

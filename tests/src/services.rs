@@ -102,46 +102,40 @@ impl ServiceLab {
         ]
     }
 
+    /// Prepares Debian's units for what the [agents](Self::agents) run. Returns them in their order,
+    /// as entries of `group`.
+    ///
+    /// # Errors
+    /// When a file cannot be written.
+    pub fn install_units(&self, machine: &Machine) -> anyhow::Result<Vec<Value>> {
+        let version = self.programs.split('/').nth_back(1).context("the folder has no version")?;
+        let folder = format!("/etc/postgresql/{version}/main");
+        machine.type_in(&format!("rm -rf {folder}; mkdir -p {folder}"))?;
+
+        let settings = format!(
+            "data_directory = '/srv/db/main'\nhba_file = '/srv/db/main/pg_hba.conf'\nlisten_addresses = '*'\n\
+             port = 5432\nexternal_pid_file = '/run/postgresql/{version}-main.pid'\n"
+        );
+        machine.write(&format!("{folder}/postgresql.conf"), settings.as_bytes())?;
+        machine.write("/etc/fstab", b"/shared/disk /srv/db none bind,noauto\n")?;
+        machine.type_in(&format!("chown -R postgres: {folder}; systemctl daemon-reload"))?;
+
+        let units = ["srv-db.mount", &format!("postgresql@{version}-main"), "nginx"];
+        Ok(units.map(|unit| json!({ "unit": unit })).into())
+    }
+
     /// Boots a machine, and starts flip on it.
     ///
     /// # Errors
     /// When either fails.
     pub fn boot_with_flip(&self, host: usize, program: &Path, lease: &str) -> anyhow::Result<Machine> {
-        let system = json!({ "alive": "ocf", "down": "ocf", "isolated": "drop", "failback": "never" });
-        self.boot_with_config(host, program, &self.config(lease, system))
-    }
+        let system = json!({
+            "alive": "ocf", "down": "ocf", "isolated": "drop", "failback": "never",
+            "data": [{ "name": "shop", "group": self.agents(), "ip": vip(0) }],
+        });
 
-    /// Like [`Self::boot_with_flip`], with the handler of `services` and the default lease. The
-    /// `drop` address `vip(1)` is beside the service.
-    ///
-    /// # Errors
-    /// When the machine does not boot.
-    pub fn boot_with_services(
-        &self,
-        host: usize,
-        program: &Path,
-        stop_timeout: &str,
-    ) -> anyhow::Result<Machine> {
-        let system = json!({ "alive": "services_up", "down": "services_up", "stop_timeout": stop_timeout });
-        let mut config = self.config("4s", system);
-
-        let address = json!({ "ip": vip(1), "prefer": name(0) });
-        config["cluster"]["system"]["ip"] =
-            json!({ "isolated": "drop", "config": { "interface": "auto" }, "data": [address] });
-        for holder in 0..2 {
-            config["servers"][name(holder)]["systems"] = json!(["db", "ip"]);
-        }
-        self.boot_with_config(host, program, &config)
-    }
-
-    fn config(&self, lease: &str, mut system: Value) -> Value {
-        system["data"] = json!([{ "name": "shop", "group": self.agents(), "ip": vip(0) }]);
-        config(3, lease, &system)
-    }
-
-    fn boot_with_config(&self, host: usize, program: &Path, config: &Value) -> anyhow::Result<Machine> {
         let machine = self.boot(host)?;
-        install_flip(&machine, program, config)?;
+        install_flip(&machine, program, &config(3, lease, &system))?;
         machine.type_in("systemctl enable flip-host@db && systemctl start --no-block flip")?;
         Ok(machine)
     }

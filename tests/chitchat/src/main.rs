@@ -10,11 +10,11 @@ use chitchat::{ChitchatConfig, ChitchatId, FailureDetectorConfig, ProtocolVersio
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let addr = var("ADDR")?.parse()?;
-    // chitchat has defaults only for its failure detector. The interval is that of its own default for tests.
+    // chitchat has defaults only for its failure detector. Its own tests gossip once a second.
     let config = ChitchatConfig {
         chitchat_id: ChitchatId::new(var("ID")?, 1, addr),
         cluster_id: "bench".to_owned(),
-        gossip_interval: Duration::from_secs(1),
+        gossip_interval: Duration::from_millis(var("GOSSIP_INTERVAL_MS")?.parse()?),
         listen_addr: addr,
         seed_nodes: vec![var("SEEDS")?],
         failure_detector_config: FailureDetectorConfig::default(),

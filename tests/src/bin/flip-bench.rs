@@ -49,7 +49,7 @@ enum Command {
     Edits(Edits),
     /// Processor time and wake-ups of daemons at rest, with keepalived beside flip, in the same lab.
     Rest(Rest),
-    /// The outage of a database whose server loses power, with Pacemaker beside flip, in the same lab.
+    /// The outages of a database in five situations, with Pacemaker beside flip, in the same lab.
     Services(Services),
 }
 
@@ -58,9 +58,12 @@ struct Services {
     /// How often everything is done.
     #[arg(long, default_value_t = 3)]
     runs: usize,
-    /// The values of flip's `stop_timeout`.
-    #[arg(long, value_delimiter = ',', default_value = "3s,10s")]
-    stop: Vec<String>,
+    /// The programs that move the database.
+    #[arg(long, value_delimiter = ',', default_value = "flip,flip-tuned,pacemaker,pacemaker-tuned")]
+    tool: Vec<services_bench::Tool>,
+    /// The kinds of resources.
+    #[arg(long, value_delimiter = ',', default_value = "units,agents")]
+    resources: Vec<services_bench::Resources>,
 }
 
 #[derive(Args)]
@@ -165,7 +168,7 @@ struct Failover {
     #[arg(long)]
     peer: Option<Peer>,
     /// How often the peer advertises, milliseconds.
-    #[arg(long, value_delimiter = ',', default_value = "100,50,20,10")]
+    #[arg(long, value_delimiter = ',', default_value = "1000,100")]
     advert: Vec<u64>,
     /// Only these measurements.
     #[arg(long, value_delimiter = ',', value_parser = what)]
@@ -227,7 +230,7 @@ struct Membership {
     #[arg(long, default_value_t = 3)]
     runs: usize,
     /// The programs to compare.
-    #[arg(long, value_delimiter = ',', default_value = "flip,serf,chitchat")]
+    #[arg(long, value_delimiter = ',', default_value = "flip,serf,serf-tuned,chitchat,chitchat-tuned")]
     peer: Vec<membership_bench::Peer>,
 }
 
@@ -280,7 +283,8 @@ fn main() -> anyhow::Result<()> {
         Command::Failover(args) => {
             let mut kinds: Vec<_> = args.profile.into_iter().map(Kind::Flip).collect();
             if let Some(Peer::Keepalived) = args.peer {
-                kinds.extend(args.advert.into_iter().map(Duration::from_millis).map(Kind::Keepalived));
+                let adverts = args.advert.into_iter().map(Duration::from_millis);
+                kinds.extend(adverts.map(|advert| Kind::Keepalived { advert, setting: "" }));
             }
             let all = || What::ALL.iter().map(|(_, what)| *what).collect();
             let what = if args.only.is_empty() { all() } else { args.only };
@@ -288,7 +292,9 @@ fn main() -> anyhow::Result<()> {
                 failover::Options { runs: args.runs, kinds, what, span: Duration::from_secs(args.span) };
             failover::run(&options, &flip_binary()?)
         }
-        Command::Services(args) => services_bench::run(args.runs, &args.stop, &flip_binary()?),
+        Command::Services(args) => {
+            services_bench::run(&args.resources, &args.tool, args.runs, &flip_binary()?)
+        }
         Command::Matrix(args) => {
             let all = || Fault::ALL.iter().map(|(_, fault)| *fault).collect();
             let options = matrix::Options {

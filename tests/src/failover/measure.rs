@@ -103,6 +103,8 @@ fn one_by_one(
     each: impl Fn(&mut Subject) -> anyhow::Result<Run>,
 ) -> anyhow::Result<Figures> {
     let mut subject = Subject::start(kind, flip)?;
+    thread::sleep(CALM);
+
     let mut runs = Vec::new();
     for run in 0..options.runs {
         thread::sleep(Duration::from_millis(1000 + 71 * run as u64));
@@ -197,10 +199,13 @@ fn fault(
     Ok((Run { outage, moves: None, remark: remark.map(str::to_owned) }, seen))
 }
 
+/// The client loses nothing. Otherwise its own lost ARP requests, which Linux repeats once a second,
+/// would count as outages.
 fn loss(subject: &mut Subject, percent: u8, span: Duration) -> anyhow::Result<Run> {
+    thread::sleep(CALM);
     let watch = Watch::start(subject)?;
     let from = Instant::now();
-    subject.lab().loss(percent)?;
+    subject.lab().host_loss(percent)?;
     thread::sleep(span);
     let to = Instant::now();
     subject.lab().heal()?;
@@ -215,7 +220,7 @@ fn loss_onsets(kind: &Kind, options: &Options, flip: &Path) -> anyhow::Result<Fi
 
         let holders = Holders::start(subject.lab())?;
         let from = Instant::now();
-        subject.lab().loss(40)?;
+        subject.lab().host_loss(40)?;
         thread::sleep(ONSET_SPAN);
         let held = holders.stop()?;
         Ok((0..VIPS).map(|k| held.taken_in(vip(k), from, Instant::now())).sum::<usize>() as f64)

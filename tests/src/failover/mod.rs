@@ -24,9 +24,9 @@ pub enum What {
     Sigkill,
     /// The holder's host can send, but receives nothing.
     Deaf,
-    /// A fifth of all datagrams is lost.
+    /// A fifth of the datagrams between the hosts is lost.
     Loss20,
-    /// Two fifths of all datagrams are lost.
+    /// Two fifths of them are lost.
     Loss40,
     /// The same loss begins on a link that has lost nothing so far. Each run has new daemons.
     LossOnset,
@@ -56,6 +56,16 @@ impl What {
         ("busy", Self::Busy),
         ("idle", Self::Idle),
     ];
+
+    /// Returns the setting that keepalived's manual offers for this fault. For a dead host, that is
+    /// the interval of the advertisements, which each row has.
+    const fn keepalived_setting(self) -> Option<&'static str> {
+        match self {
+            Self::Loss20 | Self::Loss40 | Self::LossOnset => Some("vrrp_down_timer_adverts 6"),
+            Self::Heal | Self::HealMinority => Some("vrrp_higher_prio_send_advert true"),
+            Self::HostCut | Self::Sigterm | Self::Sigkill | Self::Deaf | Self::Busy | Self::Idle => None,
+        }
+    }
 }
 
 /// The options of the benchmark.
@@ -83,7 +93,13 @@ pub fn run(options: &Options, flip: &Path) -> anyhow::Result<()> {
     println!("| what | subject | client's longest outage | times that a host took an address | remark |");
     println!("| --- | --- | --- | --- | --- |");
     for what in &options.what {
-        for kind in &options.kinds {
+        let tuned = options.kinds.iter().filter_map(|kind| match (kind, what.keepalived_setting()) {
+            (&Kind::Keepalived { advert, .. }, Some(setting)) => Some(Kind::Keepalived { advert, setting }),
+            _ => None,
+        });
+        let kinds: Vec<_> = options.kinds.iter().cloned().chain(tuned).collect();
+
+        for kind in &kinds {
             let figures = measure::measure(*what, kind, options, flip)
                 .with_context(|| format!("measuring {what:?} of {kind}"))?;
             print(*what, kind, &figures);

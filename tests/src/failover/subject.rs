@@ -22,15 +22,22 @@ const LIMIT: Duration = Duration::from_secs(90);
 pub enum Kind {
     /// flip with this profile.
     Flip(String),
-    /// keepalived with this interval of advertisements.
-    Keepalived(Duration),
+    /// Debian's keepalived.
+    Keepalived {
+        /// The interval of its advertisements.
+        advert: Duration,
+        /// A further line of its `global_defs`.
+        setting: &'static str,
+    },
 }
 
 impl fmt::Display for Kind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Flip(profile) => write!(f, "flip {profile}"),
-            Self::Keepalived(advert) => write!(f, "keepalived {} ms", advert.as_millis()),
+            Self::Keepalived { advert, setting } => {
+                write!(f, "keepalived {} ms {setting}", advert.as_millis())
+            }
         }
     }
 }
@@ -57,11 +64,11 @@ impl Subject {
                 spec.extra.insert("mature".into(), 0.into());
                 Self::Flip(Box::new(Cluster::start(spec, flip)?))
             }
-            Kind::Keepalived(advert) => {
+            &Kind::Keepalived { advert, setting } => {
                 let lab = Lab::new(HOSTS)?;
                 // With priorities that are closer together, both standbys may take over at once.
                 let spec =
-                    Spec { advert: *advert, vips: VIPS, priority: 150, priority_step: 50, ..Spec::default() };
+                    Spec { advert, setting, vips: VIPS, priority: 150, priority_step: 50, ..Spec::default() };
                 Self::Keepalived(Keepalived::start(&lab, &spec)?, lab)
             }
         };

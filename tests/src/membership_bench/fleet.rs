@@ -20,8 +20,12 @@ pub enum Peer {
     Flip,
     /// `serf agent`, from the path.
     Serf,
+    /// The same with `-profile local`, its fastest.
+    SerfTuned,
     /// `chitchat-member`, beside this program. It cannot leave, so SIGINT kills it.
     Chitchat,
+    /// The same with a `gossip_interval` of 100 ms.
+    ChitchatTuned,
 }
 
 impl fmt::Display for Peer {
@@ -77,16 +81,21 @@ impl Fleet {
         self.starts += 1;
         let (name, here) = (format!("n{}", self.starts), std::env::current_exe()?);
         let program = match self.peer {
-            Peer::Serf => "serf".into(),
-            peer => here.with_file_name(format!("{peer}-member")),
+            Peer::Flip => here.with_file_name("flip-member"),
+            Peer::Serf | Peer::SerfTuned => "serf".into(),
+            Peer::Chitchat | Peer::ChitchatTuned => here.with_file_name("chitchat-member"),
         };
+
         let mut command = self.processes.member(program, n, self.seeds)?;
         command.env("ID", &name).envs(self.variables.iter().cloned());
-        if self.peer == Peer::Serf {
+        command.env("GOSSIP_INTERVAL_MS", if self.peer == Peer::ChitchatTuned { "100" } else { "1000" });
+        if matches!(self.peer, Peer::Serf | Peer::SerfTuned) {
             command.args(["agent", "-node", &name, "-bind", &address(n), "-encrypt", SERF_KEY]);
             command.args(["-rpc-addr", &address(n).replace(":7946", ":7373")]);
             command.args(["-retry-join", &address(0), "-retry-interval", "1s"]);
+            command.args(["-profile", if self.peer == Peer::SerfTuned { "local" } else { "lan" }]);
         }
+
         self.views.insert(name.clone(), BTreeSet::new());
         self.processes.start(&name, command)?;
         self.names.insert(n, name);

@@ -1,4 +1,4 @@
-//! `flip-bench membership`: flip-cluster beside serf and chitchat, each with its default timings. Every
+//! `flip-bench membership`: flip-cluster beside serf and chitchat, which also run tuned. Every
 //! member is a process on the loopback interface of one network namespace.
 
 mod fleet;

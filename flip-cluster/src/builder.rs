@@ -206,9 +206,14 @@ impl Builder {
     /// items return when the runtime runs again.
     ///
     /// By default they stay, because flip renews their leases on a thread of its own.
-    pub const fn watchdog(mut self, limit: Duration) -> Self {
-        self.0.watchdog = Some(limit);
+    pub const fn deadlock_timeout(mut self, limit: Duration) -> Self {
+        self.0.deadlock_timeout = Some(limit);
         self
+    }
+
+    /// The former name of [`deadlock_timeout`](Self::deadlock_timeout).
+    pub const fn watchdog(self, limit: Duration) -> Self {
+        self.deadlock_timeout(limit)
     }
 
     /// Stores the member's state in a folder below `dir`, named after its [id](Self::id). Then the

@@ -17,7 +17,7 @@ pub struct Health {
     ///   enough, because it gets its share from the next member that leaves.
     /// - It fails no item, except those that fail on another member too.
     ///
-    /// A member whose share is no item, as with only a singleton, is ready without a trial.
+    /// A member whose share is no item, as with only a singleton, is ready without a probation.
     ///
     /// Later failures end that only if it serves no item at all, while another member serves one
     /// that it has failed.
@@ -60,7 +60,7 @@ pub enum NotReady {
     NoMember,
     /// No majority of the voters answers.
     NoQuorum,
-    /// The [watchdog](crate::Builder::watchdog) finds the runtime blocked.
+    /// The runtime has been blocked for the [`deadlock_timeout`](crate::Builder::deadlock_timeout).
     RuntimeBlocked,
     /// A handler has failed here. [`System::failing`](crate::System::failing) has its error.
     #[non_exhaustive]

@@ -160,7 +160,7 @@
 //! | it fails or panics three times, or exceeds its `warm_up` | another member gets the item; this one tries again after 30 s, and ever less often |
 //! | it fails on a member that has just joined | the item goes back at once, and that member does not get ready |
 //! | it calls `Lease::resign` | the item moves as planned |
-//! | the program blocks its runtime | nothing moves, because flip has a thread of its own; with `Builder::watchdog`, all items do |
+//! | the program blocks its runtime | nothing moves, because flip has a thread of its own; with `Builder::deadlock_timeout`, all items do |
 //! | a voter leaves or dies | another member gets its vote within seconds |
 //! | **most voters die at once** | nobody holds a lease, and the others report `Change::Isolated`; see below |
 //! | two clusters with one name and secret meet | they become one within 10 s, with the additions and removals of both; handlers with a lower token start again |

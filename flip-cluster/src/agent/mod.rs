@@ -192,7 +192,7 @@ impl Agent {
             failing: BTreeSet::new(),
             failures: RecentFailures::default(),
             unfinished: UnfinishedHandlers::default(),
-            watchdog: settings.watchdog.map(Watchdog::new),
+            watchdog: settings.deadlock_timeout.map(Watchdog::new),
             membership: Arc::default(),
             snapshot: SnapshotState::default(),
             member_watchers: Vec::new(),

@@ -20,7 +20,7 @@ use super::identity;
 use crate::error::Error;
 use crate::test::Network;
 
-const WATCHDOG_LIMITS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(3600);
+const DEADLOCK_TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(3600);
 
 #[derive(Clone, Default)]
 pub(crate) struct Settings {
@@ -42,7 +42,7 @@ pub(crate) struct Settings {
     pub(crate) recover_after: Option<Duration>,
     /// True after `Builder::votes(false)`.
     pub(crate) abstains: bool,
-    pub(crate) watchdog: Option<Duration>,
+    pub(crate) deadlock_timeout: Option<Duration>,
     pub(crate) state_dir: Option<PathBuf>,
     /// The virtual network of a test, in place of sockets.
     pub(crate) network: Option<Network>,
@@ -68,8 +68,8 @@ impl Settings {
         if !has_names {
             self.check_fixed_seeds(seeds.len())?;
         }
-        if self.watchdog.is_some_and(|limit| !WATCHDOG_LIMITS.contains(&limit)) {
-            return Err(Error::invalid("watchdog: expected a time from 100 ms to an hour"));
+        if self.deadlock_timeout.is_some_and(|limit| !DEADLOCK_TIMEOUTS.contains(&limit)) {
+            return Err(Error::invalid("deadlock_timeout: expected a time from 100 ms to an hour"));
         }
 
         let expect = match self.expect {

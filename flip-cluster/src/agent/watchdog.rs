@@ -1,4 +1,4 @@
-//! Finds out whether the program's runtime still runs tasks, for `Builder::watchdog`.
+//! Finds out whether the program's runtime still runs tasks, for `Builder::deadlock_timeout`.
 //!
 //! flip renews leases on a thread of its own, so a deadlocked program would keep its items. To
 //! notice that, the agent spawns an empty task, the *probe*, on the program's runtime from time to
@@ -56,7 +56,7 @@ impl Watchdog {
             let limit = self.limit;
             tracing::error!(
                 "the runtime has run no new task for {limit:?}, so other members get this one's items; look \
-                 for a deadlock or a blocking call, or set a longer `watchdog`"
+                 for a deadlock or a blocking call, or set a longer `deadlock_timeout`"
             );
         } else {
             tracing::info!("the runtime runs tasks again");

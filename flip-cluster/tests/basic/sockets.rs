@@ -77,13 +77,13 @@ async fn a_port_in_use_is_named_and_a_dropped_member_frees_its_own() {
 
 #[test]
 #[ignore = "system"]
-fn a_watchdog_gives_up_the_shards_of_a_blocked_runtime_until_it_runs_again() {
+fn a_deadlock_timeout_gives_up_the_shards_of_a_blocked_runtime_until_it_runs_again() {
     let runtime =
         |threads| tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build();
     let (healthy, stuck, judge) = (runtime(2).unwrap(), runtime(1).unwrap(), Judge::default());
 
     let first = healthy.block_on(local().profile(Profile::Lan).join()).unwrap();
-    let second = local().profile(Profile::Lan).seeds([first.me().addr()]).watchdog(secs(1));
+    let second = local().profile(Profile::Lan).seeds([first.me().addr()]).deadlock_timeout(secs(1));
     let second = stuck.block_on(second.join()).unwrap();
     healthy.block_on(async {
         judge.shards_on_all(&[first.clone(), second.clone()], 6).await;

@@ -52,7 +52,7 @@ pub struct InitArgs {
     /// The config to write. The key goes into the file `key` beside it.
     #[arg(short, long, value_name = "FILE", default_value = DEFAULT_CONFIG_PATH)]
     pub config: PathBuf,
-    /// Writes the short file with which SERVER joins the cluster of these members. `flip server
+    /// Writes the short file with which SERVER joins the cluster of these servers. `flip server
     /// add` prints the whole command.
     #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',',
         conflicts_with_all = ["arbiters", "addresses", "units", "script", "checks", "witness"])]

@@ -62,7 +62,7 @@ pub struct DaemonArgs {
     /// Overrides `log_level` of the config.
     #[arg(long, value_name = "LEVEL", hide_short_help = true)]
     pub log_level: Option<LogLevelArg>,
-    /// Joins a running cluster through this member; the default port is 2200. May be repeated, or set
+    /// Joins a running cluster through this server; the default port is 2200. May be repeated, or set
     /// as `join` in the config. The config must have `id`, `key` or `key_file`, and `bind`. Ignored
     /// if the server has joined before.
     #[arg(long, value_name = "HOST[:PORT]", hide_short_help = true)]
@@ -124,7 +124,7 @@ pub enum CliCommand {
     ///
     /// Exit code: 0 done, 1 a guarantee of the config was violated, 2 errors in the config.
     Simulate(SimulateArgs),
-    /// Shows members and items as the daemon on this host sees them.
+    /// Shows servers and items as the daemon on this host sees them.
     ///
     /// The cluster is healthy if this server sees a quorum, all servers are up (or were stopped
     /// cleanly) with the same config, none was down a moment ago, each item is active exactly where
@@ -197,7 +197,7 @@ pub enum CliCommand {
     Evict(EvictArgs),
     /// Moves all items off a server, for instance before maintenance.
     ///
-    /// The server stays a member and keeps its vote, and gets no items until `flip undrain`, unless
+    /// The server keeps its vote, and gets no items until `flip undrain`, unless
     /// it is the last resort (`drained_as_last_resort`).
     ///
     /// Exit code: 0 the server is empty and safe to stop (with --no-wait: the items are moving), 1
@@ -455,10 +455,10 @@ pub struct StatusArgs {
     /// Shows the status again after every change, until interrupted.
     #[arg(short, long)]
     pub watch: bool,
-    /// Also shows the members of a healthy cluster, generations, hashes, the fence and the privileges.
+    /// Also shows the servers of a healthy cluster, generations, hashes, the fence and the privileges.
     #[arg(short, long)]
     pub verbose: bool,
-    /// Prints the status in the format of `vippyctl status`: the state of this node and the owner
+    /// Prints the status in the format of `vippyctl status`: the state of this server and the owner
     /// of each group.
     #[arg(long, conflicts_with_all = ["json", "watch"])]
     pub vippy: bool,

@@ -77,9 +77,7 @@ fn already_home_message(why: &ItemExplanation) -> Option<String> {
     let other = other.map_or("SERVER", |other| &other.server);
     let item = &why.item;
     let operand = shell_operand(item);
-    Some(format!(
-        "{item} is already on its preferred server {home}. To move it, run: flip move {operand} {other}"
-    ))
+    Some(format!("{item} is already on its home, {home}. To move it, run: flip move {operand} {other}"))
 }
 
 /// Returns the id of the server that is an item's home.
@@ -204,7 +202,7 @@ fn report_placed_elsewhere(
     let place = if wanted.is_empty() { "no server".to_owned() } else { wanted.join(", ") };
     writeln!(
         io::stderr(),
-        "{to} is now the preferred server of {item}, but cannot acquire it yet; the item is \
+        "{to} is now the home of {item}, but cannot acquire it yet; the item is \
          currently assigned to {place} (see flip why {})",
         shell_operand(item)
     )?;

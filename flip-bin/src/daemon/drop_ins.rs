@@ -4,8 +4,8 @@
 //! - `ConditionPathExists=` lets a unit start only while a marker exists. The script that starts
 //!   and stops the unit (`systemd_unit.lua`) creates and removes that marker.
 //!
-//! A shell script writes the drop-ins, because a daemon with a `user` can do that only in the
-//! host's context. They outlast the daemon, since a host without flip is no holder.
+//! A shell script writes the drop-ins, because a daemon with a `user` can do that only outside
+//! the sandbox. They outlast the daemon, since a host without flip is no holder.
 //!
 //! Anybody may delete them, as the package of 0.1.4 does when it is upgraded. So the daemon looks at
 //! the files before each start of a service, after each change of the config, and periodically.
@@ -54,7 +54,7 @@ struct Layout {
 #[derive(Clone, Default)]
 struct Wanted {
     units: BTreeSet<String>,
-    /// A system whose programs run in the host's context.
+    /// A system whose programs run outside the sandbox.
     host_system: Option<String>,
 }
 

@@ -50,7 +50,7 @@ impl SandboxMonitor {
         }
 
         let id = system.items[call.item.item].id;
-        // A script for services says by itself whether it needs the host's context.
+        // A script for services says by itself whether it has to run outside the sandbox.
         let may_need_host = !system.hooks.runs_services;
         let change = match call.action {
             HookAction::Alive => Some(MountChange::Mounted),

@@ -108,6 +108,7 @@ async fn status(State(state): State<StartupApiState>) -> Response {
 }
 
 async fn refuse(State(state): State<StartupApiState>) -> ApiError {
-    let message = format!("this server is not a cluster member yet: {}", state.wait_reason.borrow().as_str());
+    let message =
+        format!("this server has not joined the cluster yet: {}", state.wait_reason.borrow().as_str());
     ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "outside", message)
 }

@@ -44,7 +44,7 @@ pub(super) async fn release_all(files: GuardFiles, restart_follows: bool) -> any
             Err(error) => tracing::error!(%error, "cannot read the record of an item, which may still be up"),
         }
     }
-    // The programs in the host's context have ended with their connection to the daemon.
+    // The programs outside the sandbox have ended with their connection to the daemon.
     for mark in records.iter().filter_map(|(_, record)| record.unfinished.as_ref()) {
         mark.kill_processes();
     }

@@ -112,7 +112,7 @@ fn describe_home(why: &ItemExplanation) -> String {
         None if why.replicated => {
             "none: the item runs on every eligible server (\"type\": \"replicate\")".to_owned()
         }
-        None => "none: no server is a member of the item's system".to_owned(),
+        None => "none: no server takes part in the item's system".to_owned(),
         Some(HomeExplanation { server, kept: true, .. }) => {
             format!("{server}: set by `flip move`, or kept from before a change to the servers or items")
         }
@@ -144,7 +144,7 @@ const UNKNOWN_REASON: &str = "see `flip why --json` for the reason";
 
 fn describe_obstacle(obstacle: &PlacementObstacle) -> String {
     match obstacle {
-        PlacementObstacle::NotInSystem => "not a member of the system".to_owned(),
+        PlacementObstacle::NotInSystem => "does not take part in the system".to_owned(),
         PlacementObstacle::NotListed => "not listed in `servers` of the item or its system".to_owned(),
         PlacementObstacle::Apart { from } => {
             format!("holds {from}, which must not share a server with this item (`apart`)")

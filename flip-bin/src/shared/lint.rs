@@ -17,7 +17,7 @@ const UNIT_DROP_IN_DIR: &str = "/etc/systemd/system/flip.service.d";
 
 /// The remedy for a file that the unit makes read-only.
 const READ_WRITE_PATHS_HELP: &str = "run `systemctl edit flip`, and add the file's directory to \
-    ReadWritePaths= under [Service] (docs/install.md, \"The unit\")";
+    ReadWritePaths= under [Service] (docs/security.md, \"The sandbox\")";
 
 /// The service and process names of the tools that flip replaces.
 const REPLACED_TOOLS: [&str; 7] =

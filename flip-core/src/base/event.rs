@@ -18,54 +18,54 @@ use crate::base::id::{CheckRef, ItemRef};
 #[doc(hidden)]
 pub const JOIN_ACTION: &str = "join";
 
-/// Something that happened on this node. Servers and items are given by their positions in the
+/// Something that happened on this server. Servers and items are given by their positions in the
 /// config.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// The node has started.
+    /// The server has started.
     Started {
-        /// The node's own generation.
+        /// The server's own generation.
         generation: u64,
     },
-    /// A member is up in a new generation.
+    /// A server is up in a new generation.
     MemberUp {
         /// Position of the server.
         server: usize,
         /// Its generation.
         generation: u64,
     },
-    /// A quorum agreed that a member is down. `after_ms` is the time since it failed.
+    /// A quorum agreed that a server is down. `after_ms` is the time since it failed.
     MemberDown {
         /// Position of the server.
         server: usize,
-        /// The generation that is down; zero if the member was never seen.
+        /// The generation that is down; zero if the server was never seen.
         generation: u64,
         /// Positions of the voters whose ballots made the verdict.
         voters: Vec<usize>,
     },
-    /// A member shut down gracefully and sent a leave message.
+    /// A server shut down gracefully and sent a leave message.
     MemberLeft {
         /// Position of the server.
         server: usize,
         /// The generation that left.
         generation: u64,
     },
-    /// This node opened a case: it suspects a member, and pings it before it votes.
+    /// This server opened a case: it suspects a server, and pings it before it votes.
     CaseOpened {
         /// Position of the server.
         server: usize,
         /// The reason.
         cause: CaseCause,
     },
-    /// A case ended without a verdict: the member answered, or a newer generation replaced it.
+    /// A case ended without a verdict: the server answered, or a newer generation replaced it.
     CaseClosed {
         /// Position of the server.
         server: usize,
         /// Age of the case.
         after: Duration,
     },
-    /// This node voted that a member is down.
+    /// This server voted that another one is down.
     BallotCast {
         /// Position of the server.
         server: usize,
@@ -74,7 +74,7 @@ pub enum Event {
         /// Number of ballots that a verdict needs.
         quorum: usize,
     },
-    /// A member does not answer, but this node withholds its vote, because the fault may be its
+    /// A server does not answer, but this server withholds its vote, because the fault may be its
     /// own.
     Abstained {
         /// Position of the server.
@@ -82,7 +82,7 @@ pub enum Event {
         /// Why the fault may be local.
         reason: AbstainReason,
     },
-    /// The clocks of this node and of a server that holds leases drift apart faster than leases
+    /// The clocks of this server and of a server that holds leases drift apart faster than leases
     /// allow.
     ///
     /// This breaks assumption A1.
@@ -92,20 +92,20 @@ pub enum Event {
         /// How much faster the other clock runs, in parts per million.
         ppm: i64,
     },
-    /// The others declared this node's generation down. It continues as a new one.
+    /// The others declared this server's generation down. It continues as a new one.
     DeclaredDown {
         /// The generation that ended.
         old: u64,
         /// The new generation.
         new: u64,
     },
-    /// This node sees fewer live members than the quorum. The key `isolated` says what becomes of
+    /// This server sees fewer live servers than the quorum. The key `isolated` says what becomes of
     /// its items.
     Isolated,
-    /// This node sees a quorum again.
+    /// This server sees a quorum again.
     QuorumSeen,
-    /// The event loop of this node was late, because the process was stopped, suspended or starved.
-    /// The log leaves out repetitions, and counts them in `left_out`.
+    /// The event loop of this server was late, because the process was stopped, suspended or
+    /// starved. The log leaves out repetitions, and counts them in `left_out`.
     Stalled {
         /// The delay.
         late: Duration,
@@ -117,25 +117,25 @@ pub enum Event {
         /// Source address of the second daemon.
         from: SocketAddr,
     },
-    /// A member keeps running a different config. If its list of servers or its quorum differs,
+    /// A server keeps running a different config. If its list of servers or its quorum differs,
     /// its ballots do not count.
     ConfigDiffers {
         /// Position of the server.
         server: usize,
     },
-    /// This node runs a new config.
+    /// This server runs a new config.
     ///
     /// Positions in later events refer to it.
     ConfigChanged {
         /// The differences, for the operator.
         what: String,
     },
-    /// This server was removed from the config. The node releases everything and leaves.
+    /// This server was removed from the config. It releases everything and leaves.
     Outcast,
     /// This server has no quorum, and is not in the config of the servers that have one. It holds
     /// nothing until it is added there.
     Outside,
-    /// An item changed its state on this node. The record of an item that is active or released
+    /// An item changed its state on this server. The record of an item that is active or released
     /// also has `cause`, and after a failover `after_ms`.
     Item {
         /// The item.
@@ -167,7 +167,7 @@ pub enum Event {
         /// The error from the handler.
         error: String,
     },
-    /// This node has reloaded its config file or its scripts, or has failed to.
+    /// This server has reloaded its config file or its scripts, or has failed to.
     Reloaded {
         /// A summary of the changes; or the error, with file and line, if the old scripts stay in
         /// use.
@@ -190,12 +190,12 @@ pub enum Event {
         /// The item.
         item: ItemRef,
     },
-    /// Another server held the same item for a while, and this node keeps it.
+    /// Another server held the same item for a while, and this server keeps it.
     Kept {
         /// The item.
         item: ItemRef,
     },
-    /// A member confirmed that this node, and no other host, answers for an item since it was
+    /// A server confirmed that this server, and no other host, answers for an item since it was
     /// announced.
     Confirmed {
         /// The item.
@@ -203,7 +203,7 @@ pub enum Event {
         /// Position of the server that checked.
         by: usize,
     },
-    /// Another host answers for an item that is here, as a member reports. The item is announced
+    /// Another host answers for an item that is here, as a server reports. The item is announced
     /// again.
     AnsweredByOther {
         /// The item.
@@ -225,7 +225,7 @@ pub enum Event {
     StillAnswered {
         /// The item.
         item: ItemRef,
-        /// Position of the server; none if no member has reported this MAC address yet.
+        /// Position of the server; none if no server has reported this MAC address yet.
         by: Option<usize>,
         /// Its MAC address.
         mac: [u8; 6],
@@ -263,14 +263,14 @@ pub enum Event {
         item: ItemRef,
         /// The MAC address of that host.
         with: String,
-        /// True if this node gives the item up.
+        /// True if this server gives the item up.
         give_up: bool,
     },
-    /// A majority granted this node the lease of an item, or the lease expired.
+    /// A majority granted this server the lease of an item, or the lease expired.
     Lease {
         /// The item.
         item: ItemRef,
-        /// True if this node may hold the item.
+        /// True if this server may hold the item.
         held: bool,
     },
     /// The machine was suspended.
@@ -304,7 +304,7 @@ pub enum Event {
         /// True if no server may take the item.
         unclean: bool,
     },
-    /// A health check failed on this node.
+    /// A health check failed on this server.
     CheckFailed {
         /// The check.
         check: CheckRef,
@@ -315,7 +315,7 @@ pub enum Event {
         /// Number of failures in a row that make the check unhealthy.
         fall: u32,
     },
-    /// A health check became healthy or unhealthy on this node.
+    /// A health check became healthy or unhealthy on this server.
     Health {
         /// The check.
         check: CheckRef,
@@ -333,12 +333,12 @@ pub enum Event {
     CatalogFile {
         /// Its version.
         version: u64,
-        /// Position of the server that it came from; none if it is this node's own file.
+        /// Position of the server that it came from; none if it is this server's own file.
         from: Option<usize>,
         /// Names of the entries whose edits it superseded. Those edits had changed an older file.
         ended: Vec<String>,
     },
-    /// A member has another config file of the same version. Neither server applies the other's
+    /// A server has another config file of the same version. Neither server applies the other's
     /// file.
     CatalogConflict {
         /// Position of the server.
@@ -346,18 +346,18 @@ pub enum Event {
         /// The version.
         version: u64,
     },
-    /// The catalog does not yield a valid config, so this node keeps the previous one.
+    /// The catalog does not yield a valid config, so this server keeps the previous one.
     CatalogInvalid {
         /// All errors, by entry.
         why: String,
     },
-    /// A catalog change could not be written to disk. This node refuses edits.
+    /// A catalog change could not be written to disk. This server refuses edits.
     CatalogNotStored {
         /// The error.
         why: String,
     },
-    /// UDP or TCP is blocked between this node and another server, while the other one works; or it
-    /// works again.
+    /// UDP or TCP is blocked between this server and another server, while the other one works; or
+    /// it works again.
     Transport {
         /// Position of the server.
         server: usize,
@@ -432,15 +432,15 @@ impl Transport {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CaseCause {
-    /// The member did not answer a ping of this node.
+    /// The server did not answer a ping of this server.
     ProbeFailed,
-    /// Another member suspects it.
+    /// Another server suspects it.
     Suspicion,
     /// Another voter sent its suspicion or its ballot against it.
     Ballot,
     /// Its host sent an ICMP port unreachable.
     PortUnreachable,
-    /// It is in the config and was never seen since this node started.
+    /// It is in the config and was never seen since this server started.
     NeverSeen,
 }
 
@@ -477,7 +477,7 @@ pub enum Refusal {
     Session,
     /// It is authentic, but its content is malformed.
     Malformed,
-    /// It has this node's own id, but comes from elsewhere.
+    /// It has this server's own id, but comes from elsewhere.
     OwnId,
 }
 
@@ -497,7 +497,7 @@ impl Refusal {
     ];
 }
 
-/// The state of an item on one node.
+/// The state of an item on one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
@@ -529,10 +529,10 @@ pub enum Reason {
     Leave,
     /// Its home is back, or it was given another home.
     Failback,
-    /// It was here already: the node found it when it started, another server had it too, or its
+    /// It was here already: the server found it when it started, another server had it too, or its
     /// `notify` program is new.
     Adopted,
-    /// This node shuts down.
+    /// This server shuts down.
     Shutdown,
     /// Something other than flip added or removed it.
     Drift,

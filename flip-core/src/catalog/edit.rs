@@ -166,7 +166,7 @@ impl Edit {
                     describe_end(frozen)
                 )
             }
-            Self::Unfreeze { .. } => "no longer frozen: items return to their preferred servers".to_owned(),
+            Self::Unfreeze { .. } => "no longer frozen: items return to their homes".to_owned(),
             Self::SetNote { name, .. } => format!("note {name} set"),
         }
     }

@@ -56,7 +56,7 @@ pub(super) fn allows(placing: Option<&PlacementConstraints>, server: usize) -> b
 settings! {
     /// The keys of an item that constrain its placement.
     pub(super) struct ParsedConstraints {
-        /// The item's home: its preferred server. Further entries of an array are fallbacks, in order.
+        /// The item's home. Further entries of an array are fallbacks, in order.
         prefer: Vec<LocatedValue<String>> = "prefer", ServerIds, r#"["web2", "web1"]"#,
             default_text "assigned in config file order";
         /// The servers that may hold it. In a system with scripts it is a setting for them, unless
@@ -192,7 +192,7 @@ impl<'p> ConstraintResolver<'p> {
         for id in ids {
             let Some(server) = self.find_server_in_system(id, "prefer", problems) else { continue };
             if allowed.is_some_and(|allowed| !allowed.contains(&server)) {
-                let message = format!("preferred server `{id}` is not listed in `servers`");
+                let message = format!("`prefer` names `{id}`, which is not listed in `servers`");
                 problems.warn_dangling(&id.at, message, "add the server to `servers`, or change `prefer`");
             } else if !preferred.contains(&server) {
                 preferred.push(server);
@@ -256,7 +256,7 @@ impl<'p> ConstraintResolver<'p> {
 
         if !self.members.get(index).is_some_and(|member| *member) {
             let name = &self.system.name;
-            let message = format!("server `{id}` in `{key}` is not a member of system `{name}`");
+            let message = format!("server `{id}` in `{key}` does not take part in system `{name}`");
             let help = format!("add \"{name}\" to the server's `systems`, or choose a different server");
             problems.warn_dangling(&id.at, message, help);
             return None;

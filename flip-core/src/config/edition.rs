@@ -210,7 +210,7 @@ fn may_stay_unhealthy(item: &ParsedItem, system_checks: &[Check]) -> bool {
 }
 
 /// Turns failback off for the items of `flip run`, so that a running job is not stopped only to
-/// move it back to its preferred server.
+/// move it back to its home.
 fn apply_failback_of_jobs(system: &mut ParsedSystem, scripts: &[NamedScript], edition: &mut Edition) {
     let is_job =
         system.kind == SystemKind::Shard && handlers::is_run_handler(&handlers::alive_name(system), scripts);

@@ -42,7 +42,7 @@ pub(super) fn apply(
             .location_of("context")
             .filter(|_| system.hooks.context == Some(HookContext::Daemon))
         {
-            let message = "the agents and commands of services always run in the host's context";
+            let message = "the agents and commands of services always run outside the sandbox";
             problems.error(at, message, "remove this key");
         }
         if system.kind == SystemKind::Shard {
@@ -174,7 +174,7 @@ impl<L> System<L> {
             || (self.hooks.gets_addresses && (is_in(ADDRESS_SECTIONS) || is_in(&["settings"])))
     }
 
-    /// Returns whether an item runs programs in the host's context.
+    /// Returns whether an item runs programs outside the sandbox.
     #[doc(hidden)]
     #[must_use]
     pub fn needs_host(&self, item: &Item) -> bool {

@@ -105,7 +105,7 @@ pub enum JoinError {
 impl fmt::Display for JoinError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NoSeeds => f.write_str("no member address was specified"),
+            Self::NoSeeds => f.write_str("no address of a server was specified"),
             Self::Failed(why) => f.write_str(why),
         }
     }

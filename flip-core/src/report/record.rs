@@ -78,7 +78,7 @@ pub struct Record {
     /// Number of ballots that count.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ballots: Option<u64>,
-    /// Number of ballots or live members that are needed.
+    /// Number of ballots or live servers that are needed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quorum: Option<u64>,
     /// A duration or delay that belongs to the event, ms. After a failover: how long no server had
@@ -153,7 +153,7 @@ pub enum EventLevel {
 
 impl Record {
     /// Creates the record of `event`, with the sequence number `seq` and the time `wall_ms`.
-    /// `config` is the config that the node ran when the event happened.
+    /// `config` is the config that the server ran when the event happened.
     #[must_use]
     pub fn new(event: &Event, config: &Config<impl ItemStore>, seq: u64, wall_ms: u64) -> Self {
         Self { seq, wall_ms, ..describe::event_record(event, config) }

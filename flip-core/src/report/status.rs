@@ -19,18 +19,18 @@ pub struct Status {
     /// server failure.
     #[serde(default)]
     pub summary: String,
-    /// Id of the answering node.
+    /// Id of the answering server.
     pub node: String,
-    /// Generation of the answering node.
+    /// Generation of the answering server.
     pub generation: u64,
-    /// Digest of the live members, in hexadecimal. Nodes with equal digests and equal configs place
-    /// items alike.
+    /// Digest of the live servers, in hexadecimal. Servers with equal digests and equal configs
+    /// place items alike.
     pub view: String,
     /// Number of ballots that a verdict needs.
     pub quorum: usize,
-    /// Number of members that answer, the answering node included.
+    /// Number of servers that answer, the answering server included.
     pub live: usize,
-    /// False if it sees fewer live members than the quorum. Then it takes only items with
+    /// False if it sees fewer live servers than the quorum. Then it takes only items with
     /// `"isolated": "take"`.
     pub has_quorum: bool,
     /// All servers, in listed order.
@@ -62,10 +62,11 @@ pub struct Status {
     /// The keys of the cluster, in the order in which they were added.
     #[serde(default)]
     pub keys: Vec<KeyStatus>,
-    /// A summary of the answering node's catalog; none if the node has no state dir to store one.
+    /// A summary of the answering server's catalog; none if the server has no state dir to store
+    /// one.
     #[serde(default)]
     pub catalog: Option<CatalogStatus>,
-    /// User and privileges of the answering daemon; none if a program embeds the node.
+    /// User and privileges of the answering daemon; none if a program embeds the server.
     #[serde(default)]
     pub privileges: Option<PrivilegeStatus>,
     /// The fencing mechanism that disables this server's leased addresses in time if its daemon
@@ -246,7 +247,7 @@ impl SiteStatus {
     }
 }
 
-/// A summary of the answering node's catalog.
+/// A summary of the answering server's catalog.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct CatalogStatus {
@@ -257,7 +258,8 @@ pub struct CatalogStatus {
     pub hash: Option<String>,
     /// Number of recorded edits. The record of a removal stays until every server knows of it.
     pub edits: usize,
-    /// Number of this node's edits that some server has not stored yet, as far as this node knows.
+    /// Number of this server's edits that some server has not stored yet, as far as this server
+    /// knows.
     pub pushes: usize,
     /// False if the server started without a catalog and has not received the others' yet. It
     /// refuses edits until then.
@@ -306,9 +308,9 @@ pub struct MemberStatus {
     pub id: String,
     /// Its address in use and its port, `ip:port`; `name:port` while its host name is unresolved.
     pub address: String,
-    /// Its state, as the answering node sees it.
+    /// Its state, as the answering server sees it.
     pub state: MemberState,
-    /// True for the answering node itself.
+    /// True for the answering server itself.
     pub is_self: bool,
     /// True if it only votes and takes part in no system.
     pub arbiter: bool,
@@ -321,10 +323,10 @@ pub struct MemberStatus {
     pub generation: u64,
     /// Age of this state, ms.
     pub since_ms: u64,
-    /// Estimated round-trip packet loss to it, 0 to 1, from the answering node's own pings.
+    /// Estimated round-trip packet loss to it, 0 to 1, from the answering server's own pings.
     pub loss: f64,
     /// Estimated round-trip time to it in microseconds; none before its first answer, and for the
-    /// answering node itself.
+    /// answering server itself.
     #[serde(default)]
     pub rtt_us: Option<u32>,
     /// The open case about it, if there is one.
@@ -357,12 +359,12 @@ const fn votes() -> bool {
     true
 }
 
-/// The state of a server, as a node sees it.
+/// The state of a server, as the answering server sees it.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum MemberState {
-    /// Never seen since this node started.
+    /// Never seen since this server started.
     Unknown,
     /// It is alive.
     Up,
@@ -382,7 +384,7 @@ impl MemberState {
     }
 }
 
-/// An open case: the probing of a suspect member, and the votes against it.
+/// An open case: the probing of a suspect server, and the votes against it.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct CaseStatus {
@@ -415,23 +417,23 @@ pub struct ItemStatus {
     pub retired: bool,
     /// Its behaviour without a quorum: `keep`, `take` or `drop`.
     pub isolated: String,
-    /// Time for which the answering node may still hold it, ms. Only for `drop`, and only if the
-    /// node claims it.
+    /// Time for which the answering server may still hold it, ms. Only for `drop`, and only if the
+    /// server claims it.
     pub lease_ms: Option<u64>,
     /// Id of the server on which it may still be, because its `down` hook failed. No server takes
     /// it until an operator confirms that it is released.
     pub unclean_on: Option<String>,
-    /// The failure of its hooks on the answering node, until one succeeds.
+    /// The failure of its hooks on the answering server, until one succeeds.
     #[serde(default)]
     pub failure: Option<FailureStatus>,
-    /// The problem that keeps it from the answering node, such as a dead link, until the hold-down
-    /// after its recovery is over.
+    /// The problem that keeps it from the answering server, such as a dead link, until the
+    /// hold-down after its recovery is over.
     #[serde(default)]
     pub unusable: Option<UnusableStatus>,
-    /// The result of its announcements, if it is an address that the answering node holds.
+    /// The result of its announcements, if it is an address that the answering server holds.
     #[serde(default)]
     pub announced: Option<AnnouncementStatus>,
-    /// Number of commands of `flip run` that belong to it and run on the answering node.
+    /// Number of commands of `flip run` that belong to it and run on the answering server.
     #[serde(default)]
     pub commands: usize,
     /// The connections that former holders are still draining.
@@ -442,14 +444,14 @@ pub struct ItemStatus {
     /// True if the config lets no server have it.
     #[serde(default)]
     pub parked: bool,
-    /// The health checks that it depends on, with their results on the answering node.
+    /// The health checks that it depends on, with their results on the answering server.
     #[serde(default)]
     pub checks: Vec<CheckStatus>,
     /// Ids of the servers on which its checks fail, its link is down, or `observe` has not found it
     /// since it was started again.
     #[serde(default)]
     pub unhealthy_on: Vec<String>,
-    /// Its state on the answering node, in the terms of LINK.
+    /// Its state on the answering server, in the terms of LINK.
     #[serde(default)]
     pub link: Option<crate::report::link_compat::LinkCompatState>,
     /// The servers that report that they hold it, take it or release it.
@@ -484,7 +486,7 @@ pub struct DrainingStatus {
     pub left_ms: u64,
 }
 
-/// One health check on the answering node.
+/// One health check on the answering server.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct CheckStatus {
@@ -518,7 +520,7 @@ pub enum CheckHealth {
     Unhealthy,
 }
 
-/// A problem that keeps an item from the answering node.
+/// A problem that keeps an item from the answering server.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct UnusableStatus {
@@ -530,7 +532,7 @@ pub struct UnusableStatus {
     pub returns_in_ms: Option<u64>,
 }
 
-/// Failed hooks of an item on the answering node.
+/// Failed hooks of an item on the answering server.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct FailureStatus {
@@ -542,12 +544,12 @@ pub struct FailureStatus {
     pub retry_ms: Option<u64>,
 }
 
-/// The result of an item's announcements by the answering node.
+/// The result of an item's announcements by the answering server.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = AnnouncedStatus))]
 pub struct AnnouncementStatus {
-    /// Id of the server that confirmed that the answering node, and no other host, answers for the
-    /// item.
+    /// Id of the server that confirmed that the answering server, and no other host, answers for
+    /// the item.
     pub confirmed_by: Option<String>,
     /// The MAC address of another host that answers for it.
     pub other: Option<String>,

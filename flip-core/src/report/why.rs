@@ -16,7 +16,7 @@ use crate::report::status::{CheckStatus, FailureStatus, HolderStatus};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Why))]
 pub struct ItemExplanation {
-    /// Id of the answering node.
+    /// Id of the answering server.
     pub node: String,
     /// The system's name.
     pub system: String,
@@ -49,11 +49,11 @@ pub struct ItemExplanation {
     pub lease: Option<LeaseExplanation>,
     /// Open cases about servers that matter for it, with their ballots.
     pub cases: Vec<CaseExplanation>,
-    /// Its last moves, oldest first, as far as this node remembers.
+    /// Its last moves, oldest first, as far as this server remembers.
     pub moves: Vec<MoveSummary>,
-    /// Its health checks on the answering node.
+    /// Its health checks on the answering server.
     pub checks: Vec<CheckStatus>,
-    /// The last failure of its hooks on the answering node.
+    /// The last failure of its hooks on the answering server.
     pub failure: Option<FailureStatus>,
 }
 
@@ -128,7 +128,7 @@ pub enum PlacementObstacle {
         /// Time since then, ms.
         since_ms: u64,
     },
-    /// It does not answer, and the answering node sees no quorum.
+    /// It does not answer, and the answering server sees no quorum.
     OutOfReach,
     /// An operator drained it.
     Drained,
@@ -146,9 +146,9 @@ pub enum PlacementObstacle {
     },
     /// Health checks of the item fail there, or its link is gone.
     Unhealthy {
-        /// The checks with their errors; known only for the answering node.
+        /// The checks with their errors; known only for the answering server.
         checks: Vec<FailedCheck>,
-        /// The problem of its link; known only for the answering node.
+        /// The problem of its link; known only for the answering server.
         trouble: Option<String>,
     },
     /// Too few health checks have completed there, or its link has not been back for long enough.
@@ -159,12 +159,12 @@ pub enum PlacementObstacle {
     /// The item's program under `notify` is still preparing that server, or its checks have not
     /// completed.
     Preparing {
-        /// Time until the program times out, ms; known only for the answering node.
+        /// Time until the program times out, ms; known only for the answering server.
         for_ms: Option<u64>,
     },
     /// Its hooks failed too often there.
     HooksFailing {
-        /// The last error; known only for the answering node.
+        /// The last error; known only for the answering server.
         error: Option<String>,
     },
     /// The item may still be on a server that should have released it, so no other server takes it.
@@ -212,7 +212,7 @@ pub enum PlacementReason {
 #[serde(tag = "kind", rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum WaitReason {
-    /// The answering node sees no quorum: it takes nothing.
+    /// The answering server sees no quorum: it takes nothing.
     NoQuorum {
         /// Number of voters that it reaches.
         live: usize,
@@ -241,7 +241,7 @@ pub enum WaitReason {
         ballots: usize,
         /// Number that is needed.
         quorum: usize,
-        /// Ids of the servers that still reach it: only its path to the answering node is broken.
+        /// Ids of the servers that still reach it: only its path to the answering server is broken.
         #[serde(default)]
         heard_by: Vec<String>,
     },
@@ -252,14 +252,14 @@ pub enum WaitReason {
         /// Its state there, as that server reports it.
         state: ItemState,
     },
-    /// A hook runs on the answering node.
+    /// A hook runs on the answering server.
     HookRuns {
         /// The hook: `alive`, `down` or `announce`.
         action: String,
         /// Its age, ms.
         since_ms: u64,
     },
-    /// A hook failed on the answering node.
+    /// A hook failed on the answering server.
     Retry {
         /// Its error.
         error: String,
@@ -278,13 +278,13 @@ pub enum WaitReason {
         /// Id of the holder.
         holder: String,
     },
-    /// The holder's check or link fails. Before the answering node takes over, it makes sure that
+    /// The holder's check or link fails. Before the answering server takes over, it makes sure that
     /// it does not have the same fault.
     Rechecking {
         /// Id of the holder.
         holder: String,
     },
-    /// Its system is to replace another one, which some member still serves.
+    /// Its system is to replace another one, which some server still serves.
     ReplacedSystem,
     /// The present holder runs a different config and may keep the item, so it is not taken over.
     OtherConfig {
@@ -297,14 +297,14 @@ pub enum WaitReason {
         /// Id of that server.
         server: String,
     },
-    /// UDP or TCP does not pass between the answering node and another server.
+    /// UDP or TCP does not pass between the answering server and another server.
     PathBlocked {
         /// The problem and its remedy.
         what: String,
     },
     /// Another host still answers ARP or NDP probes for the address (`arp_witness`).
     StillAnswered {
-        /// Id of the server; none if no known member has that MAC address.
+        /// Id of the server; none if no known server has that MAC address.
         by: Option<String>,
         /// Its MAC address.
         mac: String,
@@ -403,7 +403,7 @@ pub enum WaitReason {
         /// Id of the holder.
         holder: String,
     },
-    /// The answering node has been away, and first asks whether it was drained meanwhile.
+    /// The answering server has been away, and first asks whether it was drained meanwhile.
     CatchingUp {
         /// Id of the holder, which keeps the item until then.
         holder: String,
@@ -418,13 +418,13 @@ pub enum WaitReason {
     Other,
 }
 
-/// The lease of an item, as the answering node knows it.
+/// The lease of an item, as the answering server knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = LeaseWhy))]
 pub struct LeaseExplanation {
-    /// True if the answering node claims it.
+    /// True if the answering server claims it.
     pub claimed: bool,
-    /// Time for which the answering node may still hold the item, ms.
+    /// Time for which the answering server may still hold the item, ms.
     pub held_for_ms: Option<u64>,
     /// Number of voters that must grant it.
     pub needed: usize,
@@ -432,9 +432,9 @@ pub struct LeaseExplanation {
     pub granted: Vec<String>,
     /// The voters that have refused it.
     pub refused: Vec<RefusedLease>,
-    /// Id of the server to which the answering node, as a voter, has granted it.
+    /// Id of the server to which the answering server, as a voter, has granted it.
     pub promised_to: Option<String>,
-    /// Time for which the answering node, as a voter, grants nothing because it has just started,
+    /// Time for which the answering server, as a voter, grants nothing because it has just started,
     /// ms.
     pub silent_for_ms: Option<u64>,
 }
@@ -449,7 +449,7 @@ pub struct RefusedLease {
     pub for_ms: u64,
 }
 
-/// An open case: the probing of a suspect member, and the votes against it.
+/// An open case: the probing of a suspect server, and the votes against it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = CaseWhy))]
 pub struct CaseExplanation {
@@ -463,8 +463,8 @@ pub struct CaseExplanation {
     pub ballots: Vec<String>,
     /// Number that is needed.
     pub quorum: usize,
-    /// True if the answering node gets no answer either, but does not vote because the fault may be
-    /// its own.
+    /// True if the answering server gets no answer either, but does not vote because the fault may
+    /// be its own.
     pub abstains: bool,
 }
 
@@ -478,12 +478,12 @@ pub struct MoveSummary {
     pub server: String,
     /// The kind of move.
     pub what: MoveKind,
-    /// The cause, as `reason` in events, or `last_resort` if it came to a drained server; none if the
-    /// answering node cannot know it.
+    /// The cause, as `reason` in events, or `last_resort` if it came to a drained server; none if
+    /// the answering server cannot know it.
     pub trigger: Option<String>,
 }
 
-/// One move of any item that the answering node remembers.
+/// One move of any item that the answering server remembers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = ItemMoved))]
 pub struct ItemMoveSummary {
@@ -497,8 +497,8 @@ pub struct ItemMoveSummary {
     pub server: String,
     /// The kind of move.
     pub what: MoveKind,
-    /// The cause, as `reason` in events, or `last_resort` if it came to a drained server; none if the
-    /// answering node cannot know it.
+    /// The cause, as `reason` in events, or `last_resort` if it came to a drained server; none if
+    /// the answering server cannot know it.
     pub trigger: Option<String>,
 }
 

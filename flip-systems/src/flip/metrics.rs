@@ -67,24 +67,24 @@ series! {
     // Counted here from events and outputs.
     events: CounterFamily = "events", "Events by kind and level, as shown by `flip events`";
     verdicts: CounterFamily = "verdicts", "Times a quorum declared a server down, by server";
-    ballots: CounterFamily = "ballots_cast", "Votes cast by this node to declare a server down, by server";
+    ballots: CounterFamily = "ballots_cast", "Votes cast by this server to declare a server down, by server";
     abstained: CounterFamily = "ballots_abstained",
-        "Votes withheld because this node was stalled or isolated, by reason";
+        "Votes withheld because this server was stalled or isolated, by reason";
     cases_opened: CounterFamily = "cases_opened",
-        "Suspicions of a server failure (cases) opened by this node, by cause";
+        "Suspicions of a server failure (cases) opened by this server, by cause";
     cases_closed: CounterFamily = "cases_closed",
         "Closed cases of suspected server failure, by outcome (refuted: the server responded, verdict: \
          declared down, left: shut down cleanly, replaced: daemon restarted)";
     false_suspicions: Counter = "false_suspicions",
-        "False suspicions: servers that responded after this node voted them down";
-    view_changes: Counter = "view_changes", "Changes to the set of live members";
+        "False suspicions: servers that responded after this server voted them down";
+    view_changes: Counter = "view_changes", "Changes to the set of live servers";
     moves: CounterFamily = "moves",
-        "Item moves to or from this node that were started, by direction (in, out) and cause";
+        "Item moves to or from this server that were started, by direction (in, out) and cause";
     hook_failures: CounterFamily = "hook_failures", "Hooks that failed, by system and action";
     stalls: Counter = "stalls", "Times this process was stopped, suspended or CPU-starved";
     drifts: Counter = "drifts", "Items that were added or removed outside of flip";
     conflicts: Counter = "conflicts", "Conflicts over an item with a host outside the cluster";
-    check_failures: CounterFamily = "check_failures", "Failed health checks on this node, by system";
+    check_failures: CounterFamily = "check_failures", "Failed health checks on this server, by system";
 
     // Counted by the node.
     datagrams_refused: CounterFamily = "datagrams_refused", "Datagrams that were refused, by reason";
@@ -93,7 +93,7 @@ series! {
     datagrams: CounterFamily = "datagrams", "Datagrams by direction (sent, received)";
     datagram_bytes: CounterFamily = "datagram_bytes", "Datagram bytes by direction (sent, received)";
     leases: CounterFamily = "leases",
-        "Lease requests, by side (voter: answered by this node, holder: sent by this node) and result \
+        "Lease requests, by side (voter: answered by this server, holder: sent by this server) and result \
          (granted, refused, expired)";
 
     // The current state.
@@ -101,7 +101,7 @@ series! {
     member_up: GaugeFamily = "member_up", "1 when the server is up or only suspect, else 0, by server";
     items: GaugeFamily = "items", "Items by their state on each server, as that server has reported it";
     items_wrong: GaugeFamily = "items_wrong",
-        "Items in a faulty state, as seen by this node (unheld: no holder, held_twice: multiple holders, \
+        "Items in a faulty state, as seen by this server (unheld: no holder, held_twice: multiple holders, \
          unclean: release not confirmed)";
     items_exposed: GaugeFamily = "items_exposed",
         "Items that no server could take over if their holder failed, by cause (trouble: a fault, operator: \
@@ -110,34 +110,34 @@ series! {
         "0 (ok) if all items are served and survive the loss of any server, 1 (warning) if they are only \
          served, 2 (critical) if some item is not";
     pool_failing: GaugeFamily = "pool_failing", "1 while the script that lists the addresses of a pool keeps failing, else 0, by system";
-    quorum: Gauge = "quorum_seen", "1 when this node sees a quorum, 0 when it is isolated";
+    quorum: Gauge = "quorum_seen", "1 when this server sees a quorum, 0 when it is isolated";
     voters_needed: Gauge = "quorum_size", "Votes needed to declare a server down";
     cases_open: Gauge = "cases_open", "Suspected server failures that are not yet resolved (open cases)";
     ballots_standing: Gauge = "ballots_standing", "Votes that have been cast against the servers that are suspected now";
     drained: Gauge = "members_drained", "Servers drained by an operator";
     config_differs: Gauge = "config_differs",
-        "Members whose server list, quorum or other cluster config differs from this node's";
+        "Servers whose server list, quorum or other cluster config differs from this server's";
     draining_connections: Gauge = "older_connections",
-        "Connections that this node is still draining for items that have moved";
-    held_leases: Gauge = "leases_held", "Items for which this node holds a lease";
+        "Connections that this server is still draining for items that have moved";
+    held_leases: Gauge = "leases_held", "Items for which this server holds a lease";
     queue_depth: GaugeFamily = "queue_depth",
         "Queued or running work, by queue (hooks, items, checks, asks = requests to the event loop, ends = \
          task completions)";
     config_info: GaugeFamily = "config_info",
         "Always 1; the label is the hash of the shared config, and must be the same on all servers";
     catalog_version: Gauge = "catalog_version",
-        "Config file version in effect in the cluster, as seen by this node";
+        "Config file version in effect in the cluster, as seen by this server";
     catalog_edits: Gauge = "catalog_edits", "Number of runtime config edits stored in the catalog";
     catalog_invalid: Gauge = "catalog_invalid",
-        "1 if this node cannot apply its config file or the latest edits";
+        "1 if this server cannot apply its config file or the latest edits";
     catalog_conflicts: Gauge = "catalog_conflicts",
-        "Servers whose config file has the same version as this node's but different content";
+        "Servers whose config file has the same version as this server's but different content";
     // The format does not allow two metrics of the same name, so this counter cannot be named
     // `catalog_conflicts` like the gauge above.
     catalog_conflicts_met: Counter = "catalog_conflicts_met",
-        "Config file conflicts detected (same version as this node's, different content)";
+        "Config file conflicts detected (same version as this server's, different content)";
     catalog_pushes: Gauge = "catalog_pushes",
-        "Edits made on this node that other servers have not yet written to disk";
+        "Edits made on this server that other servers have not yet written to disk";
 }
 
 /// All metrics of a node.
@@ -179,19 +179,19 @@ impl Metrics {
         let round_trips = register_seconds(
             &mut registry,
             "probe_round_trip",
-            "Round-trip time of this node's answered probes",
+            "Round-trip time of this server's answered probes",
             RoundTripHistogram::default(),
         );
         let view_divergence = register_seconds(
             &mut registry,
             "view_divergence",
-            "How long this node's membership view has differed from that of any live member",
+            "How long this server's view has differed from that of any live server",
             SecondsGauge::default(),
         );
         let uptime = register_seconds(
             &mut registry,
             "uptime",
-            "Time since this node started",
+            "Time since this server started",
             SecondsGauge::default(),
         );
         let failover = FailoverMetrics::new(&mut registry);

@@ -105,10 +105,12 @@ impl Launcher {
         let unit = shell_quote(&format!("flip-host@{instance}"));
         match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
-                format!("the host's context is not enabled; run systemctl enable --now {unit}")
+                format!("running outside the sandbox is not enabled; run systemctl enable --now {unit}")
             }
             io::ErrorKind::PermissionDenied => {
-                format!("the daemon's user may not use the host's context; set SocketUser= in {unit}.socket")
+                format!(
+                    "the daemon's user may not run programs outside the sandbox; set SocketUser= in {unit}.socket"
+                )
             }
             _ => format!("cannot reach {unit}: {}", describe_os_error(error)),
         }

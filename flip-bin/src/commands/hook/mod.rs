@@ -378,7 +378,7 @@ fn print_privileges_note() -> io::Result<()> {
     }
 
     let note = "note: programs ran with the privileges of this shell. The daemon's systemd unit is more \
-                restrictive: see \"The unit\" in docs/install.md";
+                restrictive: see \"The sandbox\" in docs/security.md";
     writeln!(io::stderr(), "{note}")
 }
 

@@ -50,7 +50,7 @@ pub(super) fn join_config(args: &InitArgs, id: &str, bind: IpAddr) -> String {
         plain("id", json!(id), "The name of this server."),
         plain("key_file", json!(KEY_FILE), "The key that encrypts the cluster's traffic, beside this file."),
         plain("bind", json!(bind), "The address at which the others reach this server."),
-        plain("join", json!(args.join), "Members of the cluster. Any of them lets this server in."),
+        plain("join", json!(args.join), "Servers of the cluster. Any of them lets this server in."),
     ];
     if !args.systems.is_empty() {
         let why = "Used only if the cluster does not know this server. `flip server set` changes them.";

@@ -36,7 +36,7 @@ pub async fn await_command(
     with_timeout(limit, command).await.map(command_response)
 }
 
-/// Like [`await_command`], for a change of the config. Its result is none if the node has ended.
+/// Like [`await_command`], for a change of the config. Its result is none if the server has ended.
 pub async fn await_change(
     limit: Duration,
     change: impl Future<Output = Option<Result<String, CommandFailure>>>,

@@ -50,7 +50,7 @@ pub async fn healthz(State(api): State<ApiState>) -> ApiResult {
 pub struct ReadinessResponse {
     /// True if `reasons` is empty.
     pub ready: bool,
-    /// `alone`: it sees no quorum. `not_joined`: the others do not see it as an up member.
+    /// `alone`: it sees no quorum. `not_joined`: the others do not see it as an up server.
     /// `failing`: it cannot take an item that it should have, or cannot release one.
     pub reasons: Vec<&'static str>,
 }

@@ -138,7 +138,7 @@ pub async fn current_status(api: &ApiState) -> Result<Arc<Status>, ApiError> {
     with_timeout(NODE_RESPONSE_TIMEOUT, async { api.node.status().await.ok_or(CommandError::Ended) }).await
 }
 
-/// Returns the members and some items, not redacted.
+/// Returns the servers and some items, not redacted.
 pub async fn partial_status(api: &ApiState, selection: ItemSelection) -> Result<PartialStatus, ApiError> {
     let status = async { api.node.partial_status(selection).await.ok_or(CommandError::Ended) };
     with_timeout(NODE_RESPONSE_TIMEOUT, status).await

@@ -36,7 +36,7 @@ const LEGENDS: &[(&str, &str)] = &[
     ("LinkState", "[Coming from LINK](coming-from.md#link) explains each state."),
     (
         "MemberState",
-        "`unknown`: never seen since this node started. `suspect`: it does not answer, but no quorum \
+        "`unknown`: never seen since this server started. `suspect`: it does not answer, but no quorum \
          has declared it down yet. `left`: it has shut down gracefully.",
     ),
     (
@@ -144,7 +144,7 @@ fn the_page_of_the_api_is_current() {
          it.\n\
          The `flip` commands use it too, and `GET /openapi.json` returns its OpenAPI description.\n\n\
          The API is always on a Unix socket, here that of the server web1. \
-         [Monitoring](security.md#access) explains\n\
+         [Security](security.md#access) explains\n\
          how to serve it over TCP, with tokens.\n\n\
          ```sh\ncurl --unix-socket /var/lib/flip/web1/flip.sock http://localhost/v1/status\n```",
     );

@@ -31,7 +31,7 @@ const MEANINGS_OF_ON: [[&str; 3]; 15] = [
     ],
     ["health", "the check became healthy", "the check became unhealthy"],
     ["inactive", "the server is unfit for items", "the server has withdrawn this `reason`"],
-    ["lease", "this node got the lease", "the lease ended"],
+    ["lease", "this server got the lease", "the lease ended"],
     ["reloaded", "the reload succeeded", "the reload failed"],
     ["same_mac", "another host uses the MAC address", "that conflict is over"],
     ["site", "the site is up", "the site is down"],
@@ -318,7 +318,7 @@ fn the_page_of_events_is_current() {
     page.add(
         "The next tables have the `reason` of three other kinds. The *window* of a case is the \
          time in which\n\
-         this node pings the suspect. The *witness* is an outside address that it pings to\n\
+         this server pings the suspect. The *witness* is an outside address that it pings to\n\
          [test its own network](production.md#two-servers).",
     );
     add_words(&mut page, "CaseCause", ["`reason` of `case_opened`", "why the server is suspected"]);

@@ -149,14 +149,14 @@ fn items_come_change_move_and_go_by_command() {
     everywhere(&local, |status| status.healthy() && active(status, "z") == ["c"]);
     // It has a new home since.
     let out = local.flip(0, &["move", "z", "home"]);
-    let said = "z is already on its preferred server c. To move it, run: flip move z a\n";
+    let said = "z is already on its home, c. To move it, run: flip move z a\n";
     assert_eq!((out.code, out.stderr), (Some(0), said.to_owned()));
     // A server that may hold nothing at the moment can become the home, and gets the item later.
     local.flip(0, &["drain", "a"]).ok();
     local
         .flip(1, &["move", "z", "a"])
         .exits(3)
-        .warns("a is now the preferred server of z, but cannot acquire it yet")
+        .warns("a is now the home of z, but cannot acquire it yet")
         .warns("a is not eligible: drained");
     local.flip(0, &["undrain", "a"]).ok();
     everywhere(&local, |status| status.healthy() && active(status, "z") == ["a"]);

@@ -59,7 +59,7 @@ fn a_server_that_was_removed_enters_when_it_is_added_again() {
         if hint.is_empty() { Err("no hint".to_owned()) } else { Ok(()) }
     });
     assert!(hint.starts_with("server c was removed from the cluster"), "{hint}");
-    local.flip(2, &["drain"]).exits(1).says("this server is not a cluster member yet");
+    local.flip(2, &["drain"]).exits(1).says("this server has not joined the cluster yet");
     let command = hint.split('`').nth(1).unwrap().strip_prefix("flip ").unwrap().to_owned();
     // Voters that have just started agree to no change of the voters.
     until_ok("c is added", TIMEOUT, || local.flip(0, &command.split(' ').collect::<Vec<_>>()).result());

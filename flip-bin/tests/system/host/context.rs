@@ -1,4 +1,4 @@
-//! The sandbox of flip's unit, the host's context, and the script `systemd`, on one machine.
+//! The sandbox of flip's unit, programs outside of it, and the script `systemd`, on one machine.
 
 use std::path::PathBuf;
 use std::time::Duration;

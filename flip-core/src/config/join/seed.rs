@@ -49,12 +49,12 @@ fn without_brackets(host: &str) -> &str {
 pub(in crate::config) fn read_seeds(node: &JsonNode, problems: &mut Problems) -> Option<Vec<SeedAddress>> {
     let elements = match node.value {
         jsonc_parser::ast::Value::StringLit(_) => vec![node.clone()],
-        _ => node.elements("a list of members, such as [\"10.0.0.1\"]", problems)?,
+        _ => node.elements("a list of servers, such as [\"10.0.0.1\"]", problems)?,
     };
 
     let mut seeds = Vec::new();
     for element in elements {
-        let Some(text) = element.text("a member address (HOST or HOST:PORT)", problems) else { continue };
+        let Some(text) = element.text("a server's address (HOST or HOST:PORT)", problems) else { continue };
         match text.value.parse() {
             Ok(seed) => seeds.push(seed),
             Err(why) => problems.error_without_help(&text.at, &why),

@@ -142,7 +142,7 @@ settings! {
         /// Separates clusters that share a key. It must be the same on all servers.
         cluster_id: String = "cluster_id", Custom(name_syntax(), read_cluster_id), r#""office""#,
             default_json "flip", default "flip".into();
-        /// Members of the cluster, or the [seeds](voters.md#start-from-one-file) of a new one. A host
+        /// Servers of the cluster, or the [seeds](voters.md#start-from-one-file) of a new one. A host
         /// name may resolve to several. If `servers` lists only this server, set `join` too. After
         /// a loss of its state directory, the server then joins again instead of bootstrapping a
         /// second cluster.

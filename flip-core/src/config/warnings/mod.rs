@@ -128,7 +128,7 @@ fn warn_unused(parsed: &ParsedConfig, problems: &mut Problems) {
     for system in &parsed.cluster.systems {
         if !parsed.servers.iter().any(|server| takes_part(server, system)) {
             let name = &system.name;
-            let message = format!("no server is a member of system `{name}`, so its items are not assigned");
+            let message = format!("no server takes part in system `{name}`, so its items are not assigned");
             let help = format!("add \"{name}\" to `systems` on at least one server");
             problems.warning(&system.name.at, message, help);
         }
@@ -137,7 +137,7 @@ fn warn_unused(parsed: &ParsedConfig, problems: &mut Problems) {
     for server in parsed.servers.iter().filter(|server| server.member.systems.is_empty()) {
         if let Some(setting) = server.config.first() {
             let id = &server.id;
-            let message = format!("`config` has no effect: server `{id}` is not a member of any system");
+            let message = format!("`config` has no effect: server `{id}` takes part in no system");
             let help = "remove the `config` key, or set `systems` for this server";
             problems.warning(&setting.key.at, message, help);
         }

@@ -344,7 +344,7 @@ pub fn can_publish_facts(facts: &BTreeMap<String, String>) -> bool {
 
 fn describe_limits() -> String {
     format!(
-        "a node may publish at most {} facts and {} reasons, {} bytes in total",
+        "a server may publish at most {} facts and {} reasons, {} bytes in total",
         limits::MAX_SCRIPT_FACTS,
         limits::MAX_INACTIVE_REASONS,
         limits::MAX_SCRIPT_FACTS_LEN

@@ -115,7 +115,7 @@ impl NodeParts {
 
     pub(super) fn on_force_quorum(&mut self, request: u64) {
         if self.voters.is_none() {
-            return self.base.cx.complete_command(request, Err("this node has no voter set".into()));
+            return self.base.cx.complete_command(request, Err("this server has no voter set".into()));
         }
         self.discovery.on_force_quorum(request, self.base.cx.now);
         self.schedule_voter_agreement();

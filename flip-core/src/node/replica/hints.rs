@@ -178,13 +178,13 @@ fn unused_voter_hint(cx: &Ctx, server: usize) -> OperatorHint {
 }
 
 fn no_member_hint(system: &str, item: &str) -> OperatorHint {
-    OperatorHint::new(format!("no server may hold {item}: no server is a member of system {system}"))
+    OperatorHint::new(format!("no server may hold {item}: no server takes part in system {system}"))
         .act(format!("add \"{system}\" to the `systems` of a server"))
 }
 
 fn no_eligible_server_hint(system: &str, item: &str) -> OperatorHint {
     let problem = format!(
-        "no server may hold {item}: no member of system {system} matches the item's `servers` setting"
+        "no server may hold {item}: no server of system {system} matches the item's `servers` setting"
     );
 
     let change = Map::from_iter([("servers".to_owned(), Value::Null)]);

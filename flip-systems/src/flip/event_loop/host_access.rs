@@ -1,4 +1,4 @@
-//! Keeps a system's items off this server while its hooks need the host's context, and root has not
+//! Keeps a system's items off this server while its hooks run outside the sandbox, and root has not
 //! allowed that. Otherwise `alive` would fail, then `down` too, and the item would be unclean.
 
 use std::collections::BTreeMap;

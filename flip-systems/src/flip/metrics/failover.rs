@@ -84,8 +84,8 @@ pub(super) struct FailoverMetrics {
 impl FailoverMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         let phases = HistogramFamily::new_with_constructor(duration_histogram);
-        let help = "Duration of each failover phase, as seen by this node (detection: from the server's \
-            failure to this node's vote, agreement: from there to the verdict, hook: the alive hook, announce: \
+        let help = "Duration of each failover phase, as seen by this server (detection: from the server's \
+            failure to this server's vote, agreement: from there to the verdict, hook: the alive hook, announce: \
             until another server confirms the item, total: from the failure until the item is active)";
         registry.register_with_unit("failover", help, Unit::Seconds, phases.clone());
 

@@ -33,7 +33,7 @@ use crate::process::launcher::Launcher;
 tokio::task_local!(static RESOURCE_CONTEXT: HookContext);
 
 /// Runs work for one resource of a group, within a call that has its permit already. Its programs
-/// run in the host's context if the resource or its system asks for that.
+/// run outside the sandbox if the resource or its system asks for that.
 pub(in crate::lua) fn as_resource<F: Future>(
     context: HookContext,
     work: F,

@@ -57,7 +57,7 @@ local function new(spec: Settings, context: any): any
     return code, `{key} exited with {code}{if last_line then `: {last_line}` else ""}`
   end
 
-  -- Returns a line of `TEST_PROGRAMS` for each of `KEYS`. This fails if root has not allowed the host's context.
+  -- Returns a line of `TEST_PROGRAMS` for each of `KEYS`. This fails without `flip-host@`.
   local function test_programs(): { string }
     local arguments = { "-c", TEST_PROGRAMS, "sh" }
     for _, key in KEYS do

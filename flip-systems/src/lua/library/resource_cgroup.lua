@@ -65,7 +65,7 @@ local function end_leftovers(context: any)
     return
   end
 
-  -- If the host's context is what has failed, only a resource that has started is in doubt.
+  -- If `flip-host@` is what has failed, only a resource that has started is in doubt.
   local has_context, why = pcall(context.exec, "true", {})
   if not has_context then
     return if context.start_result() then error(why, 0) else nil

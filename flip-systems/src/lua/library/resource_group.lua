@@ -16,7 +16,7 @@ local systemd_unit = require("@flip/systemd_unit")
 --   list(names)                 the resources for the status
 --   report(name, state, why)    the state of one of them; with a reason, it counts as a failure
 --   addresses(action)           "add", "remove" or "look" for the addresses of `services`
---   exec, call, has_script      a program in the host's context, and a function of another script
+--   exec, call, has_script      a program outside the sandbox, and a function of another script
 --   duration(text)              a time as flip reads it, in milliseconds
 --   clone_count()               the number of servers of a replicated item
 local daemon = (flip :: any).group
@@ -448,7 +448,7 @@ local function definitions_of(item: string, specs: { any }, config: Settings, is
 end
 
 -- Returns a script. `single` describes the resource of an item without a `group`, from the settings in `keys`. The
--- variant "services" has real addresses, and runs agents and commands in the host's context.
+-- variant "services" has real addresses, and runs agents and commands outside the sandbox.
 local function script(keys: { string }, single: (name: string, config: Settings) -> Settings, variant: string?): Script
   local is_services = variant == "services"
 

@@ -336,9 +336,8 @@ impl Observer<'_> {
         }
 
         let name = &item.name;
-        let problem = format!(
-            "item {name} stays on {stay}, although its preferred server is {home} (\"failback\": \"manual\")"
-        );
+        let problem =
+            format!("item {name} stays on {stay}, although its home is {home} (\"failback\": \"manual\")");
         let system = config.systems[at.system].name.clone();
         let edit = Edit::MoveItem { system, item: name.clone(), to: HOME.to_owned() };
         let intent = StepPrecondition::Wish("to move the item back".into());

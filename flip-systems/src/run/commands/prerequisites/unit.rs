@@ -1,4 +1,4 @@
-//! Starts and stops the unit of an item's runner, if its system has the host's context. So root gives
+//! Starts and stops the unit of an item's runner, if its system runs outside the sandbox. So root gives
 //! one permission for a system, which covers its scripts and the `first` of all its items.
 //!
 //! The runner needs a unit of its own, because it outlives the daemon, and because the end of the

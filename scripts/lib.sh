@@ -156,6 +156,7 @@ purpose() {
         groff) echo "groff, to check the manual page" ;;
         ansible-playbook) echo "Ansible, to run the role of the examples" ;;
         qemu-system-x86_64 | busybox | cpio) echo "$1, to let a virtual machine's watchdog reset it" ;;
+        arping | tcpdump) echo "$1, to type the page on troubleshooting" ;;
         tmux) echo "tmux, to try the terminal view" ;;
         */systemd) echo "systemd, to try the packages under it" ;;
         */ocf/*) echo "Pacemaker's resource agents, to run them" ;;

@@ -1,4 +1,4 @@
-//! Prints on exactly one member. `docs/embedding.md` shows this program, and how to start it.
+//! Prints on exactly one member. `docs/embedding.md` shows how to start it.
 
 use std::env::var;
 

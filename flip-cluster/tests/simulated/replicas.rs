@@ -1,4 +1,4 @@
-//! Plays the table of `docs/orchestrators.md` on what one, two and three replicas survive.
+//! Plays the table of `docs/orchestrators-details.md` on what one, two and three replicas survive.
 
 use std::net::IpAddr;
 
@@ -102,7 +102,7 @@ impl Deployment {
 
 #[tokio::test(start_paused = true)]
 async fn the_leader_fares_as_the_manual_says() {
-    let page = include_str!("../../../docs/orchestrators.md");
+    let page = include_str!("../../../docs/orchestrators-details.md");
     let (_, table) = page.split_once("| 1 replica | 2 replicas | 2 and a voter | 3 replicas |\n").unwrap();
     let rows: Vec<_> = table.lines().skip(1).take_while(|line| !line.is_empty()).collect();
     assert_eq!(rows.len(), 5);

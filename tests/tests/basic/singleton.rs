@@ -1,4 +1,4 @@
-//! The program of `docs/embedding.md`, as three processes on loopback.
+//! The example that `docs/embedding.md` starts, as three processes on loopback.
 
 use std::process::Command;
 

@@ -4,6 +4,7 @@
 mod api;
 mod commands;
 mod events;
+mod failover;
 mod metrics;
 mod schema;
 mod scripts;

@@ -165,8 +165,9 @@ fn a_recording_has_no_secrets_and_plays_without_the_server() {
 }
 
 #[test]
-fn the_first_script_of_the_manual_passes_its_test() {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/scripts.md")).unwrap();
+fn the_script_for_a_web_service_of_the_manual_passes_its_test() {
+    let page =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/scripts-details.md")).unwrap();
     let mut blocks = page.split("\n~~~").skip(1).step_by(2).map(|block| block.split_once('\n').unwrap().1);
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("scripts")).unwrap();

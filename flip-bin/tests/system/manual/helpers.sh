@@ -53,6 +53,13 @@ session() {
     prints sh -c "$command"
 }
 
+# typed FILE: runs the command of such a block.
+typed() { sh -c "$(sed -n '1s/^. //p' "$1")"; }
+
+# These two blur what differs from run to run in the output of arping and of tcpdump.
+any_mac() { sed '/^Unicast/s/\[.*/…/'; }
+any_length() { sed 's/length [0-9]*/…/'; }
+
 # accepts flip …: whether the dry run of a command succeeds, or else whether the command parses.
 accepts() {
     if "$@" --help | grep -q -- --dry-run; then

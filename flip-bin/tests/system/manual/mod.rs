@@ -29,12 +29,17 @@ use crate::support::in_repository;
 
 const TASKS_IN_A_YEAR: usize = 15;
 
-/// Returns the names of the quick start and of the pages under "Tasks" in the index.
-fn task_pages() -> Vec<String> {
+/// Returns the names of the pages under "Tasks" in the index, and of all others that have steps.
+fn task_pages() -> Result<BTreeSet<String>> {
     let index = fs::read_to_string(in_repository("docs/README.md")).unwrap();
     let section = index.split("\n## ").find(|section| section.starts_with("Tasks")).unwrap();
     let links = section.split("](").skip(1).map(|rest| rest.split(')').next().unwrap());
-    ["start.md"].into_iter().chain(links).map(|file| file.trim_end_matches(".md").to_owned()).collect()
+    let mut names: BTreeSet<_> = links.map(|file| file.trim_end_matches(".md").to_owned()).collect();
+
+    for entry in fs::read_dir(in_repository(STEPS_FOLDER))? {
+        names.insert(entry?.file_name().to_string_lossy().trim_end_matches(".steps").to_owned());
+    }
+    Ok(names)
 }
 
 /// Types a task while the client runs, and judges the result.
@@ -123,7 +128,7 @@ fn type_page(name: &str, start: Start) -> Result<()> {
 /// Types tasks of all pages in a drawn order, on one cluster.
 fn live_a_year(seed: u64) -> Result<()> {
     let mut tasks = Vec::new();
-    for name in task_pages() {
+    for name in task_pages()? {
         tasks.extend(Page::read(&name)?.tasks);
     }
 
@@ -174,6 +179,24 @@ fn change_config_on_three() -> Result<()> {
 #[ignore = "interop"]
 fn maintenance_on_three() -> Result<()> {
     type_page("maintenance", Start::Three)
+}
+
+#[test]
+#[ignore = "interop"]
+fn stop_everywhere_on_three() -> Result<()> {
+    type_page("stop-everywhere", Start::Three)
+}
+
+#[test]
+#[ignore = "long, because CI types this page on three servers"]
+fn stop_everywhere_on_a_pair() -> Result<()> {
+    type_page("stop-everywhere", Start::Pair)
+}
+
+#[test]
+#[ignore = "long, because a basic test runs the script of this page"]
+fn scripts_details_on_three() -> Result<()> {
+    type_page("scripts-details", Start::Three)
 }
 
 #[test]
@@ -293,12 +316,7 @@ fn clouds_on_three() -> Result<()> {
 #[test]
 #[ignore = "system"]
 fn each_block_of_a_task_page_is_typed_or_says_why_not() -> Result<()> {
-    let mut names = BTreeSet::from_iter(task_pages());
-    for entry in fs::read_dir(in_repository(STEPS_FOLDER))? {
-        names.insert(entry?.file_name().to_string_lossy().trim_end_matches(".steps").to_owned());
-    }
-
-    for name in names {
+    for name in task_pages()? {
         let page = Page::read(&name)?;
         page.untyped.iter().for_each(|block| println!("not typed: {block}"));
 

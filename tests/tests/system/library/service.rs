@@ -175,6 +175,8 @@ fn among_ten_pods_a_good_release_moves_each_shard_once_and_a_bad_one_stops() {
             read_metric(&processes, bad, r#"flip_hook_failures_total{system="carts",action="alive"}"#) >= 3
         });
         let (bad_sent, bad_failed) = counts();
+        let why_not = processes.lab.enter(HOST, || send(bad, "GET", "/ready", "")).unwrap().unwrap_err();
+        assert!(why_not.contains("the handler of carts/") && why_not.contains(" has failed"), "{why_not}");
 
         println!("good release: {moves} moves, {good_failed} of {good_sent} requests failed");
         println!("bad release: {bad_failed} of {bad_sent} requests failed");

@@ -26,3 +26,15 @@ is_listed() { has "$2" '{.items[*].endpoints[*].conditions.ready}' endpointslice
 expect "a pod that is not ready is among the seeds" wait_for 60 is_listed shop-members true
 expect "and gets no requests" wait_for 60 is_listed shop false
 say "the pod's zone: $(k get pod "$pod" -o 'jsonpath={.metadata.labels.topology\.kubernetes\.io/zone}')"
+
+# type_line TEXT: runs the command of docs/orchestrators.md that begins so.
+type_line() { eval "$(grep "^$1" docs/orchestrators.md | sed 's/kubectl /k /g')"; }
+load_delay='{.spec.template.spec.containers[0].env[?(@.name=="LOAD_MS")].value}'
+expect "the manual's secret is accepted" type_line "kubectl create secret"
+# No kubelet would confirm the end of the pod that has a node.
+k delete pod "$pod" --force >/dev/null 2>&1
+expect "its command deletes a pod" type_line "kubectl delete pod"
+type_line "kubectl set env" >/dev/null
+expect "its bad release gets one pod" wait_for 60 has "never 1" "$load_delay {.status.updatedReplicas}" deployment shop
+type_line "kubectl rollout undo" >/dev/null 2>&1
+expect "and is undone" wait_for 60 has " 5" "$load_delay {.status.updatedReplicas}" deployment shop

@@ -54,10 +54,14 @@ pub fn measure(what: What, kind: &Kind, options: &Options, flip: &Path) -> anyho
         What::Sigkill => one_by_one(kind, options, flip, sigkill),
         What::Deaf => one_by_one(kind, options, flip, deaf),
         What::LossOnset => loss_onsets(kind, options, flip),
-        What::Loss20 => at_once(kind, options, flip, |subject| loss(subject, 20, options.span)),
-        What::Loss40 => at_once(kind, options, flip, |subject| loss(subject, 40, options.span)),
-        What::Heal => at_once(kind, options, flip, |subject| heal(subject, MAJORITY, options.span)),
-        What::HealMinority => at_once(kind, options, flip, |subject| heal(subject, MINORITY, options.span)),
+        What::Loss20 => at_once(kind, options, flip, |subject, _| loss(subject, 20, options.span)),
+        What::Loss40 => at_once(kind, options, flip, |subject, _| loss(subject, 40, options.span)),
+        What::Heal => {
+            at_once(kind, options, flip, |subject, delay| heal(subject, MAJORITY, delay, options.span))
+        }
+        What::HealMinority => {
+            at_once(kind, options, flip, |subject, delay| heal(subject, MINORITY, delay, options.span))
+        }
         What::Busy => one_by_one(kind, options, flip, |subject| busy(subject, options.span)),
         What::Idle => idle(kind, flip),
     }
@@ -114,21 +118,26 @@ fn one_by_one(
     Ok(collect(runs))
 }
 
-/// Does long runs at the same time, each in a lab of its own.
+/// Does long runs at the same time, each in a lab of its own. Each gets another delay below a
+/// second, so that the runs together meet all moments between two advertisements.
 fn at_once(
     kind: &Kind,
     options: &Options,
     flip: &Path,
-    each: impl Fn(&mut Subject) -> anyhow::Result<Run> + Sync,
+    each: impl Fn(&mut Subject, Duration) -> anyhow::Result<Run> + Sync,
 ) -> anyhow::Result<Figures> {
-    let run = || each(&mut Subject::start(kind, flip)?);
+    let delay = |run: usize| Duration::from_secs_f64(run as f64 / options.runs as f64);
+    let run = |run| each(&mut Subject::start(kind, flip)?, delay(run));
     Ok(collect(side_by_side(options.runs, run)?))
 }
 
-/// Calls `run` so many times, in threads.
-fn side_by_side<T: Send>(runs: usize, run: impl Fn() -> anyhow::Result<T> + Sync) -> anyhow::Result<Vec<T>> {
+/// Calls `run` with each number below `runs`, in threads.
+fn side_by_side<T: Send>(
+    runs: usize,
+    run: impl Fn(usize) -> anyhow::Result<T> + Sync,
+) -> anyhow::Result<Vec<T>> {
     let threads = runs.min(MAX_LABS);
-    let share_of = |first| (first..runs).step_by(threads).map(|_| run()).collect::<anyhow::Result<Vec<_>>>();
+    let share_of = |first| (first..runs).step_by(threads).map(&run).collect::<anyhow::Result<Vec<_>>>();
 
     thread::scope(|scope| {
         let threads: Vec<_> = (0..threads).map(|first| scope.spawn(move || share_of(first))).collect();
@@ -214,7 +223,7 @@ fn loss(subject: &mut Subject, percent: u8, span: Duration) -> anyhow::Result<Ru
 
 /// Counts the moves after loss has begun. There is no client, so that many labs fit on a machine.
 fn loss_onsets(kind: &Kind, options: &Options, flip: &Path) -> anyhow::Result<Figures> {
-    let moves = side_by_side(options.runs, || {
+    let moves = side_by_side(options.runs, |_| {
         let subject = Subject::start(kind, flip)?;
         thread::sleep(CALM);
 
@@ -232,14 +241,14 @@ fn loss_onsets(kind: &Kind, options: &Options, flip: &Path) -> anyhow::Result<Fi
 
 /// Puts host 0 alone on one side of a partition, and measures after it has healed. `client` is the
 /// side of the client.
-fn heal(subject: &mut Subject, client: usize, span: Duration) -> anyhow::Result<Run> {
+fn heal(subject: &mut Subject, client: usize, delay: Duration, span: Duration) -> anyhow::Result<Run> {
     // The announcements that are repeated after a start or a takeover would end the outage.
     thread::sleep(CALM);
     subject.lab().partition(&[&[0], &[1, 2]], client)?;
     ensure!(subject.taken(NEVER), "nobody took over on the larger side");
     thread::sleep(CALM);
     let watch = Watch::start(subject)?;
-    thread::sleep(SERVED_BEFORE);
+    thread::sleep(SERVED_BEFORE + delay);
     subject.lab().heal()?;
     // The outage of the partition itself ends here.
     let from = Instant::now();

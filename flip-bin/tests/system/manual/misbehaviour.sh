@@ -295,5 +295,9 @@ await_cell() {
     use_cell "$1"
     while [[ $(systemctl show --value --property SubState "play-$cell") == running ]]; do sleep 0.5; done
     ! is twice || { echo "it has run twice" && return 1; }
-    systemctl is-active "play-$cell" || { grep -v '^+* \(sleep\|((\|local\)' "$folder/log" | tail -n 40 && return 1; }
+    ! systemctl --quiet is-active "play-$cell" || return 0
+
+    journalctl --no-pager --unit "play-$cell"
+    grep --text -v '^+* \(sleep\|((\|local\)' "$folder/log" | tail -n 40
+    return 1
 }

@@ -46,6 +46,8 @@ pub(super) struct SimDuplicateDaemon {
     known_by: Vec<usize>,
     /// The daemon. None once it has ended.
     node: Option<Box<Node>>,
+    /// When its timer fires. Wake-ups at other times are outdated.
+    wakes_at: Time,
     /// True once somebody has reported that there are two, and where.
     reported: bool,
     /// True once a server that had lost contact with the first one has taken it for that one. The
@@ -113,6 +115,7 @@ impl SimWorld {
             since,
             known_by,
             node: Some(node),
+            wakes_at: since,
             reported: false,
             accepted: false,
             was_first_known,
@@ -210,10 +213,8 @@ impl SimWorld {
     }
 
     pub(super) fn wake_second(&mut self, number: usize) {
-        let second = &self.seconds[number];
-        let local = self.hosts[second.host].clock.local(self.now);
-        let due = second.node.as_ref().and_then(|node| node.poll_timeout());
-        if due.is_some_and(|due| due <= local) {
+        // If its clock has slowed down meanwhile, nothing is due yet, and it sets its timer again.
+        if self.seconds[number].wakes_at == self.now {
             self.feed_second(number, NodeInput::Timeout);
         }
     }
@@ -236,6 +237,7 @@ impl SimWorld {
         let due = self.seconds[number].node.as_ref().and_then(|node| node.poll_timeout());
         if let Some(due) = due {
             let at = self.hosts[host].clock.world(due).max(self.now);
+            self.seconds[number].wakes_at = at;
             self.queue.push(at, WorldEvent::WakeSecond(number));
         }
     }

@@ -101,13 +101,13 @@ impl LowerLayers {
     ///
     /// Before that, the leases get their turn. A renewal that is nearly due joins each outgoing
     /// ping, which saves a datagram. The other calls show the leases what the input may have
-    /// changed in the membership: whether the cluster is overloaded, which servers are up, and
+    /// changed in the membership: whether the cluster is slow, which servers are up, and
     /// whether all voters run this node's config.
     pub(crate) fn flush(&mut self) {
         for to in self.cx.channel.outbox.take_pinged() {
             self.leases.piggyback_renewal(&mut self.cx, &self.members, to);
         }
-        self.leases.adapt_length_to_load(&mut self.cx, &self.members);
+        self.leases.adapt_length(&mut self.cx, &self.members);
         self.leases.wake_on_membership_change(&mut self.cx, &self.members);
         self.leases.update_config_confirmed(&self.cx, &self.members);
         self.cx.flush();

@@ -2,7 +2,8 @@
 //! exceptions:
 //!
 //! - While a cluster of programs that embed flip is overloaded, the length is doubled.
-//! - A host without a fence asks for 4 s if the config's lease is below 3 s.
+//! - A host asks for 4 s if it has addresses whose lifetime in the kernel would not fit the lease:
+//!   the lease is below 3 s and the host has no fence, or long round trips leave too little of it.
 //!
 //! Neither exception exceeds [`max_requested_lease`], which is the config's lease or 4 s, whichever
 //! is longer. So a lease of 4 s or more never grows. The limit exists because a voter that restarts
@@ -14,13 +15,15 @@ use crate::config::{Model, ModelSystem, ReleaseMechanism};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::NodeLeases;
 use crate::node::membership::Membership;
-use crate::rules::lease::{MIN_UNFENCED_LEASE_TTL, UNFENCED_LEASE_TTL, max_requested_lease};
+use crate::rules::lease::{MIN_UNFENCED_LEASE_TTL, fits_lifetime, max_requested_lease};
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct LeaseConditions {
     /// True if a fence cuts addresses off when their lease expires.
     pub(super) is_fenced: bool,
     pub(super) is_overloaded: bool,
+    /// True if the round trip leaves too little of the config's lease for an address lifetime.
+    pub(super) is_path_slow: bool,
 }
 
 impl LeaseConditions {
@@ -31,15 +34,16 @@ impl LeaseConditions {
             return (2 * config.lease).min(max_requested_lease(config));
         }
 
-        // Without a fence, only the address's lifetime in the kernel enforces the lease. That
-        // lifetime is at least a second and may expire late, so it does not fit a shorter lease.
-        let is_too_short = !self.is_fenced
-            && config.lease < MIN_UNFENCED_LEASE_TTL
+        // An address's lifetime in the kernel is at least a second, and may expire late. Below 3 s,
+        // a fence can take its place.
+        let lacks_time =
+            if config.lease < MIN_UNFENCED_LEASE_TTL { !self.is_fenced } else { self.is_path_slow };
+        let is_too_short = lacks_time
             && config.systems.iter().any(|system| {
                 (system.release == ReleaseMechanism::Kernel || system.has_addresses()) && system.has_leases()
             });
 
-        if is_too_short { UNFENCED_LEASE_TTL } else { config.lease }
+        if is_too_short { max_requested_lease(config) } else { config.lease }
     }
 }
 
@@ -51,10 +55,13 @@ impl NodeLeases {
         self.set_conditions(cx, LeaseConditions { is_fenced, ..self.conditions });
     }
 
-    /// Asks for longer leases while a cluster of programs is overloaded.
-    pub(crate) fn adapt_length_to_load(&mut self, cx: &mut Ctx, members: &Membership) {
+    /// Asks for longer leases while a cluster of programs is overloaded, or the network is slow.
+    pub(crate) fn adapt_length(&mut self, cx: &mut Ctx, members: &Membership) {
         let is_overloaded = members.overload_factor(cx) > 1;
-        self.set_conditions(cx, LeaseConditions { is_overloaded, ..self.conditions });
+        let lease = cx.config.lease;
+        let is_path_slow = lease >= MIN_UNFENCED_LEASE_TTL
+            && members.pings.overall().is_some_and(|round_trip| !fits_lifetime(lease, round_trip.expected()));
+        self.set_conditions(cx, LeaseConditions { is_overloaded, is_path_slow, ..self.conditions });
     }
 
     fn set_conditions(&mut self, cx: &mut Ctx, conditions: LeaseConditions) {
@@ -87,7 +94,7 @@ mod tests {
 
     #[test]
     fn overload_doubles_the_leases_of_programs_up_to_what_a_new_voter_waits_for() {
-        let overloaded = LeaseConditions { is_fenced: true, is_overloaded: true };
+        let overloaded = LeaseConditions { is_fenced: true, is_overloaded: true, is_path_slow: false };
         let (catalog, local) = library_catalog(3, &[("carts", 8, "auto")]);
         let mut config = Model::from(catalog::config(&catalog, &local).expect("a config"));
 

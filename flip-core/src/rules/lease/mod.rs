@@ -79,6 +79,12 @@ pub(crate) fn fits_round_trip(lease: Duration, round_trip: Duration) -> bool {
     round_trip * 3 < lease
 }
 
+/// Returns whether a grant that arrives after this round trip has enough of the lease left for an
+/// address lifetime. A quarter of the round trip is added for its jitter.
+pub(crate) fn fits_lifetime(lease: Duration, round_trip: Duration) -> bool {
+    lifetime(Time::ZERO + lease, Time::ZERO + round_trip * 5 / 4).is_some()
+}
+
 /// Number of one claim on one item: the random session of a process and a counter. Never used
 /// twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

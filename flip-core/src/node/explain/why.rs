@@ -9,7 +9,7 @@ mod tests;
 use crate::base::event::Reason;
 use crate::base::id::ItemRef;
 use crate::base::time::{Time, millis};
-use crate::config::{IsolationPolicy, SystemKind};
+use crate::config::SystemKind;
 use crate::node::explain::Observer;
 use crate::node::explain::obstacles::PlacementScope;
 use crate::node::items::base::LowerLayers;
@@ -25,7 +25,7 @@ impl Observer<'_> {
     /// # Errors
     /// If there is no such item, or more than one: one line for the operator.
     pub(crate) fn explain(&self, name: &str, now: Time) -> Result<ItemExplanation, String> {
-        let LowerLayers { cx, members, .. } = self.base;
+        let cx = &self.base.cx;
         let at = self.find_item(name)?;
         let system = &cx.config.systems[at.system];
         let spec = &system.items[at.item];
@@ -33,7 +33,7 @@ impl Observer<'_> {
 
         // Without a quorum, an item with `"isolated": "take"` still goes to one of the servers that
         // this node can reach.
-        let is_isolated = !members.has_quorum && cx.isolation_policy(at) == IsolationPolicy::Take;
+        let is_isolated = self.base.is_placed_over_reachable(at);
         let scope = if is_isolated { PlacementScope::ReachableServers } else { PlacementScope::LiveServers };
         let assigned = self.items.assignment.assigned_holders(self.base, at).to_vec();
         let home = self.items.assignment.home(at);

@@ -24,7 +24,7 @@ use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::catalog::balance::awaits_first_round;
 use crate::config::index_map::IndexMap;
-use crate::config::{IsolationPolicy, Model, SystemKind};
+use crate::config::{Model, SystemKind};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::Items;
 use crate::node::items::assignment::without_quorum::ReachablePlacement;
@@ -311,8 +311,7 @@ impl Assignment {
     /// Returns the servers to which an item belongs now. Without a quorum, an item with
     /// `"isolated": "take"` has a placement of its own (`without_quorum.rs`).
     pub(crate) fn assigned_holders(&self, base: &LowerLayers, at: ItemRef) -> &[usize] {
-        if !base.members.has_quorum
-            && base.cx.isolation_policy(at) == IsolationPolicy::Take
+        if base.is_placed_over_reachable(at)
             && let Some(placed) = self.reachable.holders(at)
         {
             return placed;

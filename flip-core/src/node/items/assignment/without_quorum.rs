@@ -1,6 +1,7 @@
 //! Places items while this node has no quorum. Most items then stay where they are. But an item
 //! with `"isolated": "take"` is to be available in every partition, so it is assigned to one of the
-//! servers that this node still reaches.
+//! servers that this node still reaches. The same holds if this node has a quorum, but too many of
+//! those voters lack one: a dead holder would never be declared down.
 //!
 //! The item loop calls `Items::place_over_reachable` before it acts on any item, and
 //! `Assignment::assigned_holders` reads the result.
@@ -13,11 +14,11 @@ use crate::node::items::assignment::Assignment;
 use crate::node::items::base::LowerLayers;
 use crate::placement::Placement;
 
-/// The placement over the reachable servers. It counts only while there is no quorum.
+/// The placement over the reachable servers. It counts only while no verdict is possible.
 #[derive(Debug, Default)]
 pub(crate) struct ReachablePlacement {
-    /// Whether each server was reachable when `placement` was computed. It is empty while there is
-    /// a quorum, so that the next loss of the quorum always leads to a new computation.
+    /// Whether each server was reachable when `placement` was computed. It is empty while the
+    /// placement does not count, so that the next loss of the quorum leads to a new computation.
     servers: Vec<bool>,
     /// By system; none for one without a "take" item.
     placement: Vec<Option<Placement>>,
@@ -38,10 +39,10 @@ impl ReachablePlacement {
 }
 
 impl Items {
-    /// Places the items over the reachable servers, if there is no quorum. The last result is kept
-    /// if the same servers are reachable and it is not marked as outdated.
+    /// Places the items over the reachable servers, if no verdict is possible. The last result is
+    /// kept if the same servers are reachable and it is not marked as outdated.
     pub(crate) fn place_over_reachable(&mut self, base: &mut LowerLayers) {
-        if base.members.has_quorum {
+        if !base.is_verdict_impossible() {
             self.assignment.reachable.servers.clear();
             return;
         }
@@ -71,6 +72,13 @@ impl Items {
         members.is_discovery_done(cx, now)
             && members.handshakes_end(cx, now).is_none()
             && cx.isolation_policy(at) == IsolationPolicy::Take
+    }
+}
+
+impl LowerLayers {
+    /// Returns whether an item follows the placement over the reachable servers.
+    pub(crate) fn is_placed_over_reachable(&self, at: ItemRef) -> bool {
+        self.cx.isolation_policy(at) == IsolationPolicy::Take && self.is_verdict_impossible()
     }
 }
 

@@ -88,6 +88,21 @@ impl LowerLayers {
             && self.acts_on_reports_from().is_some_and(|from| from <= self.cx.now)
     }
 
+    /// Returns whether no server can be declared down, as far as this node knows. It may have a
+    /// quorum itself, while too many of those voters have none, and so abstain.
+    pub(crate) fn is_verdict_impossible(&self) -> bool {
+        let Self { cx, members, .. } = self;
+        let voters = || cx.config.voters.iter().copied();
+        let can_vote = |voter: &usize| {
+            *voter == cx.config.me
+                || (members.is_in_contact_with(cx, *voter) && !self.is_in_partial_cut(*voter))
+        };
+
+        !members.has_quorum
+            || (voters().any(|voter| self.is_in_partial_cut(voter))
+                && voters().filter(can_vote).count() < cx.config.quorum)
+    }
+
     /// Returns when this node will have had its quorum for a lease. After an outage of all, each
     /// server finds a quorum at its own moment, and the first one must not take all items.
     fn acts_on_reports_from(&self) -> Option<Time> {
@@ -138,6 +153,28 @@ mod tests {
 
         cluster.cut_link(0, 1);
         cluster.run_until(|cluster| cluster.holders() == [3]);
+    }
+
+    /// Only d has a quorum. b and c abstain, so a is never declared down.
+    #[test]
+    fn a_take_item_leaves_a_dead_holder_that_nobody_can_declare_down() {
+        let item = r#"{"name": "x", "isolated": "take", "prefer": "a"}"#;
+        for middle in 1..4 {
+            let mut cluster = TestCluster::from_files(1, daemon_files("abcd", item));
+            cluster.run_until(|cluster| cluster.holders() == [0]);
+            cluster.run(10 * SECOND);
+
+            let ends: Vec<_> = (1..4).filter(|server| *server != middle).collect();
+            cluster.cut_link(ends[0], ends[1]);
+            cluster.cut_off(&[0]);
+            cluster.run(3 * cluster[0].config().lease);
+
+            assert!(cluster[middle].has_quorum() && cluster[middle].view().is_up(0));
+            assert!(cluster.holders().iter().any(|holder| *holder != 0), "{middle}: {:?}", cluster.states());
+
+            cluster.heal();
+            cluster.run_until(|cluster| cluster.holders() == [0]);
+        }
     }
 
     #[test]

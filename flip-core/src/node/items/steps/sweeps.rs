@@ -65,7 +65,7 @@ impl Items {
     pub(crate) fn is_monitored(&self, base: &LowerLayers, system: usize) -> bool {
         let spec = &base.cx.config.systems[system];
         let has_own_placement =
-            !base.members.has_quorum && spec.items.has_any(ItemProperty::TakenWithoutQuorum);
+            spec.items.has_any(ItemProperty::TakenWithoutQuorum) && base.is_verdict_impossible();
 
         self.fitness.has_checks()
             || self.host.knows_external_copy()
@@ -101,7 +101,7 @@ impl Items {
     pub(super) fn schedule_items_of(&mut self, base: &LowerLayers, server: usize) {
         // Without a quorum, items with `"isolated": "take"` follow a separate placement among the
         // reachable servers.
-        if !base.members.has_quorum {
+        if base.is_verdict_impossible() {
             return self.table.schedule_all();
         }
 

@@ -3,6 +3,8 @@
 //! [`membership::transports`](crate::node::membership::transports) probes them and reports what is
 //! blocked.
 
+use std::time::Duration;
+
 use crate::base::event::Transport;
 use crate::base::limits;
 use crate::base::time::Time;
@@ -10,6 +12,10 @@ use crate::node::channel::ctx::Ctx;
 
 /// Number of equal results in a row after which they are more than a short disturbance.
 const CONFIRMATION_COUNT: u32 = 2;
+
+/// Streams that pass within this time count as one. When a cut heals, all that have waited pass
+/// together, and may be ahead of the first datagram.
+const MIN_PASS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Length in bytes from which an exchange needed at least one full packet.
 pub(crate) const FULL_PACKET_LEN: usize = 1_500;
@@ -20,6 +26,8 @@ pub(crate) struct TransportState {
     pub(crate) tcp: Option<StreamResults>,
     /// When a stream to the server was last tried.
     pub(crate) last_attempt: Option<Time>,
+    /// When a stream last counted as evidence that UDP is blocked.
+    last_pass: Option<Time>,
     /// The problem that was last reported to the operator.
     pub(crate) reported: Option<Transport>,
 }
@@ -56,10 +64,16 @@ impl TransportState {
 
     /// Records that a stream passed. If the server's datagrams arrive too (`is_heard`), all is well
     /// and the results are cleared. Otherwise the success is kept as evidence that UDP is blocked.
-    pub(crate) fn record_success(&mut self, is_heard: bool) {
+    pub(crate) fn record_success(&mut self, is_heard: bool, now: Time) {
         if is_heard {
             self.tcp = None;
-        } else {
+            return;
+        }
+
+        let is_repeat = self.tcp.is_some_and(|results| results.outcome == StreamOutcome::Passes)
+            && self.last_pass.is_some_and(|at| now.since(at) < MIN_PASS_INTERVAL);
+        if !is_repeat {
+            self.last_pass = Some(now);
             let is_conclusive = true;
             self.record_result(StreamOutcome::Passes, is_conclusive);
         }
@@ -139,7 +153,7 @@ mod tests {
             assert_eq!((state.blocked(true), state.blocked(false)), (heard, unheard), "{tcp:?} {count}");
         }
         let mut well = TransportState::default();
-        (0..5).for_each(|_| well.record_success(true));
+        (0..5).for_each(|_| well.record_success(true, Time::ZERO));
         assert_eq!(well.blocked(false), None, "they passed before the silence");
         let mut changed = state(StreamOutcome::Fails, 5);
         changed.record_result(StreamOutcome::Passes, true);
@@ -149,5 +163,15 @@ mod tests {
         assert_eq!(away.blocked(true), None, "they began while the network was away");
         away.record_result(StreamOutcome::Fails, true);
         assert_eq!(away.blocked(true), Some(Transport::Tcp));
+    }
+
+    #[test]
+    fn streams_that_pass_together_after_a_cut_blame_no_firewall() {
+        let mut state = TransportState::default();
+        (0..3).for_each(|ms| state.record_success(false, Time::from_millis(ms)));
+        assert_eq!(state.blocked(false), None);
+
+        state.record_success(false, Time::ZERO + limits::PATH_RETRY_BACKOFF[0]);
+        assert_eq!(state.blocked(false), Some(Transport::UdpOrRefused));
     }
 }

@@ -38,7 +38,7 @@ impl Membership {
         let Some(state) = cx.channel.transports.get_mut(&server) else { return };
         // Short exchanges pass even if full-size packets do not, so only a long one clears `Stuck`.
         if !state.is_tcp_stuck() || bytes >= FULL_PACKET_LEN {
-            state.record_success(is_heard);
+            state.record_success(is_heard, cx.now);
             self.report_transports(cx, server);
         }
     }
@@ -60,7 +60,7 @@ impl Membership {
             // `Closed` means that the server accepted the connection, so TCP passes. But such a
             // stream is short, and does not clear `Stuck`.
             StreamFault::Closed if state.is_tcp_stuck() => {}
-            StreamFault::Closed => state.record_success(is_heard),
+            StreamFault::Closed => state.record_success(is_heard, cx.now),
             StreamFault::Stuck => state.record_result(StreamOutcome::Stuck, is_conclusive),
             StreamFault::Unreachable(_) => state.record_result(StreamOutcome::Fails, is_conclusive),
         }

@@ -25,8 +25,15 @@ const VERDICT_DELAY: Duration = Duration::from_secs(15);
 pub(super) struct ServiceJudge {
     next_poll: Time,
     last_cut: Time,
-    /// By item, since when it has had no holder although a majority could have served it.
-    neglected_since: BTreeMap<String, Time>,
+    outages: BTreeMap<String, Outage>,
+}
+
+/// A time in which an item has no holder, although a majority could serve it.
+#[derive(Clone, Copy)]
+struct Outage {
+    since: Time,
+    /// The last poll at which a fault excused it. `SERVICE_TIMEOUT` counts from there.
+    excused_at: Time,
 }
 
 impl Orchestrator {
@@ -40,23 +47,26 @@ impl Orchestrator {
         }
         // A node that runs has timers, so none has run for that long.
         if now.since(self.service.next_poll) > SERVICE_TIMEOUT / 2 {
-            self.service.neglected_since.clear();
+            self.service.outages.clear();
         }
         self.service.next_poll = now + POLL_INTERVAL;
 
-        let since = |item: &String| self.service.neglected_since.get(item).copied().unwrap_or(now);
-        let neglected = self.neglected_items().into_iter().map(|item| (since(&item), item));
-        self.service.neglected_since = neglected.map(|(since, item)| (item, since)).collect();
+        let before = std::mem::take(&mut self.service.outages);
+        for item in self.neglected_items() {
+            let mut outage = before.get(&item).copied().unwrap_or(Outage { since: now, excused_at: now });
+            if let Some(excuse) = self.excuse_of_outage(&item) {
+                outage.excused_at = now;
+                if now.since(outage.since) > SERVICE_TIMEOUT {
+                    self.fleet.excuses.insert(excuse);
+                }
+            }
 
-        let mut overdue =
-            self.service.neglected_since.iter().filter(|(_, at)| now.since(**at) > SERVICE_TIMEOUT);
-        let Some(item) = overdue.next().map(|(item, _)| item.clone()) else { return };
-        self.service.neglected_since.clear();
-        if let Some(excuse) = self.excuse_of_outage(&item) {
-            self.fleet.excuses.insert(excuse);
-        } else {
-            self.note_why_unserved(&item);
-            self.fleet.fail("service", format!("a majority could serve {item}, and nobody has for too long"));
+            if now.since(outage.excused_at) > SERVICE_TIMEOUT {
+                self.note_why_unserved(&item);
+                let what = format!("a majority could serve {item}, and nobody has for too long");
+                return self.fleet.fail("service", what);
+            }
+            self.service.outages.insert(item, outage);
         }
     }
 

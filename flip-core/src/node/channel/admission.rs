@@ -26,6 +26,8 @@ use crate::wire::seal::PacketHeader;
 pub(crate) struct OpenedPacket {
     pub(crate) header: PacketHeader,
     pub(crate) status: SessionStatus,
+    /// True for a frame, whose source address is not known.
+    pub(crate) is_by_tcp: bool,
     pub(crate) body: Vec<u8>,
 }
 
@@ -94,6 +96,6 @@ impl Ctx {
         }
 
         let status = self.channel.sessions.mark_received(&header, self.now);
-        Ok(OpenedPacket { header, status, body })
+        Ok(OpenedPacket { header, status, is_by_tcp: from.is_none(), body })
     }
 }

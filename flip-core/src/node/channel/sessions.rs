@@ -111,7 +111,7 @@ pub(crate) struct ProvenSession {
     last_heard: Time,
     /// When the last ping or challenge was sent that it has answered.
     last_answered: Time,
-    /// The source address of its proof.
+    /// The source address of its first datagram by UDP. What comes by TCP has none.
     from: Option<SocketAddr>,
 }
 
@@ -239,6 +239,13 @@ impl Sessions {
         if is_duplicate { SessionStatus::Duplicate } else { SessionStatus::Unproven }
     }
 
+    /// Records the source address of an accepted UDP datagram of a server.
+    pub(crate) fn note_source(&mut self, server: usize, from: SocketAddr) {
+        if let Some(live) = &mut self.peer_mut(server).live {
+            live.from.get_or_insert(from);
+        }
+    }
+
     /// Records that the live session of a server has answered a ping.
     pub(crate) fn note_answer(&mut self, server: usize, ping_sent: Time) {
         if let Some(live) = &mut self.peer_mut(server).live {
@@ -248,13 +255,7 @@ impl Sessions {
 
     /// Checks the proof in the hello of an opened datagram, and makes its session the live one if
     /// it is valid.
-    pub(crate) fn verify_proof(
-        &mut self,
-        header: &PacketHeader,
-        hello: &Hello,
-        from: Option<SocketAddr>,
-        now: Time,
-    ) -> ProofOutcome {
+    pub(crate) fn verify_proof(&mut self, header: &PacketHeader, hello: &Hello, now: Time) -> ProofOutcome {
         let peer = self.peer_mut(header.server);
         if !peer.challenge.verify(hello, now) {
             return ProofOutcome::Unchanged;
@@ -278,7 +279,7 @@ impl Sessions {
             since: now,
             last_heard: now,
             last_answered: now,
-            from,
+            from: None,
         };
         peer.former = peer.live.replace(session).map(Box::new);
         debug_assert!(
@@ -384,7 +385,7 @@ mod tests {
 
     fn live(sessions: &mut Sessions, session: u64, now: Time) -> ProofOutcome {
         let challenge = sessions.challenge(1, session ^ 0xABCD, now);
-        sessions.verify_proof(&header(session, 1), &hello(challenge), None, now)
+        sessions.verify_proof(&header(session, 1), &hello(challenge), now)
     }
 
     fn answer_from_other_address(sessions: &mut Sessions, session: u64, now: Time) {
@@ -407,29 +408,23 @@ mod tests {
     fn only_an_echo_makes_a_session_live() {
         let mut sessions = Sessions::default();
         assert_eq!(sessions.mark_received(&header(7, 1), AT), SessionStatus::Unproven);
-        assert!(matches!(
-            sessions.verify_proof(&header(7, 1), &hello([0; 8]), None, AT),
-            ProofOutcome::Unchanged
-        ));
+        assert!(matches!(sessions.verify_proof(&header(7, 1), &hello([0; 8]), AT), ProofOutcome::Unchanged));
         let challenge = sessions.challenge(1, 5, AT);
         assert_eq!(sessions.challenge(1, 6, AT), challenge, "the same until it is answered");
         assert!(matches!(
-            sessions.verify_proof(&header(7, 2), &hello(challenge), None, AT),
+            sessions.verify_proof(&header(7, 2), &hello(challenge), AT),
             ProofOutcome::NewSession
         ));
         assert_eq!(sessions.check_replay(&header(7, 2)), Err(Refusal::Replay));
         assert_eq!(sessions.mark_received(&header(7, 3), AT), SessionStatus::Live);
         assert!(
-            matches!(
-                sessions.verify_proof(&header(8, 1), &hello(challenge), None, AT),
-                ProofOutcome::Unchanged
-            ),
+            matches!(sessions.verify_proof(&header(8, 1), &hello(challenge), AT), ProofOutcome::Unchanged),
             "once"
         );
         let challenge = sessions.challenge(1, 9, AT);
         let late = AT + limits::CHALLENGE_TTL + Duration::from_nanos(1);
         assert!(matches!(
-            sessions.verify_proof(&header(8, 1), &hello(challenge), None, late),
+            sessions.verify_proof(&header(8, 1), &hello(challenge), late),
             ProofOutcome::Unchanged
         ));
         assert!(sessions.challenge(1, 10, late) != challenge);

@@ -108,7 +108,7 @@ impl NodeParts {
 
         let hello = message::hello(body);
         let is_newly_proven = match &hello {
-            Some(hello) => self.accept_proof(from, packet, hello),
+            Some(hello) => self.accept_proof(packet, hello),
             None => false,
         };
         if packet.status != SessionStatus::Live && !is_newly_proven {
@@ -119,6 +119,9 @@ impl NodeParts {
         let messages = decode_all(body).map_err(|_| Refusal::Malformed)?;
         let LowerLayers { cx, members, .. } = &mut self.base;
         cx.record_source(server, from);
+        if !packet.is_by_tcp {
+            cx.channel.sessions.note_source(server, from);
+        }
         members.note_heard(server, cx.now);
         cx.counters.datagrams.add(len);
         for (kind, bytes) in message::parts(body) {
@@ -131,7 +134,7 @@ impl NodeParts {
     }
 
     /// Checks the answer to a challenge in a datagram. Returns whether it proves a new session.
-    fn accept_proof(&mut self, from: SocketAddr, packet: &OpenedPacket, hello: &Hello) -> bool {
+    fn accept_proof(&mut self, packet: &OpenedPacket, hello: &Hello) -> bool {
         // If two daemons run under one id, the second one must not take the place of the first.
         if packet.status == SessionStatus::Duplicate {
             return false;
@@ -139,7 +142,7 @@ impl NodeParts {
 
         let cx = &mut self.base.cx;
         let server = packet.header.server;
-        let proof = cx.channel.sessions.verify_proof(&packet.header, hello, Some(from), cx.now);
+        let proof = cx.channel.sessions.verify_proof(&packet.header, hello, cx.now);
         if matches!(proof, ProofOutcome::Unchanged) {
             return false;
         }

@@ -324,6 +324,19 @@ fn a_server_that_also_pings_by_tcp_is_followed_to_its_new_address() {
     excuses_of(plan, steps);
 }
 
+/// The proof of one of the two comes by TCP, and so has no source address.
+#[test]
+fn a_voter_and_its_copy_do_not_both_win() {
+    let OrchestratorCase { plan, steps } = OrchestratorCase::draw(7_500_634, &[]);
+    excuses_of(plan, steps);
+}
+
+#[test]
+fn an_outage_counts_from_the_end_of_its_excuse() {
+    let OrchestratorCase { plan, steps } = OrchestratorCase::draw(7_500_205, &[]);
+    excuses_of(plan, steps);
+}
+
 #[test]
 fn a_copy_of_a_voter_is_excused_until_one_of_the_two_has_stopped() {
     let plan =

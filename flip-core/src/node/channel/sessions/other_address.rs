@@ -29,7 +29,7 @@ const MAX_SECOND_DAEMONS: usize = 8;
 pub(crate) struct FirstDaemon {
     pub(crate) session: u64,
     pub(crate) known_for: Duration,
-    /// Where it has proved itself. The config may have got the address of the second one since.
+    /// Where it was first heard. The config may have got the address of the second one since.
     pub(crate) addr: Option<SocketAddr>,
 }
 

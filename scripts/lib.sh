@@ -289,6 +289,26 @@ need_resource_agents() {
     need_package /usr/lib/ocf/resource.d/heartbeat/pgsql resource-agents
 }
 
+# What the tests with other programs need. The manual's runner is one of them.
+need_interop_programs() {
+    need_service keepalived keepalived keepalived
+    need_resource_agents
+    need_etcd
+    need_service bird bird2 bird
+    need_service vtysh frr frr
+    need_package chromedriver chromium-driver
+    need_package tmux tmux
+    need_package dpkg-deb dpkg
+    need_package docker-compose docker-compose
+    need_package groff groff-base
+    # It has a package of its own from Debian 13 on.
+    if [[ $(apt-cache show promtool 2>/dev/null) ]]; then
+        need_package promtool promtool
+    else
+        need_service promtool prometheus prometheus
+    fi
+}
+
 # Prints in one line which Rust is needed and how to get it, unless cargo can build flip.
 rust_problem() {
     local version need="Rust $MIN_RUST or later"

@@ -78,8 +78,11 @@ fn cut_power(
     let scrape = Scrape::of(site, &members(status))?;
 
     let reader = Reader::begin()?;
-    site.lab.unplug(site.position(victim)?)?;
-    let lost = site.lab.addresses(Who::Host(site.position(victim)?))?;
+    // An address may just be arriving, and the daemon releases it as soon as its link is gone.
+    let host = site.position(victim)?;
+    let mut lost = site.lab.addresses(Who::Host(host))?;
+    site.lab.unplug(host)?;
+    lost.extend(site.lab.addresses(Who::Host(host))?);
     site.power_off(victim)?;
 
     let mut others = members(status);

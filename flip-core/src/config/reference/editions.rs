@@ -41,10 +41,12 @@ fn changes() -> Vec<ChangedDefault> {
         first(
             "systems",
             "when_all_fail",
-            text(r#"`"keep"`; `"release"` for `drop` items, with a check for a role, and on `lo`"#),
+            text(
+                r#"`"keep"`; `"release"` for `drop` items, with a check for a role, and if the system's `interface` is `lo`"#,
+            ),
         ),
         first("systems", "observe_interval", text("as the script says, or else 30000")),
-        first("settings", "tickle", text("`true`, except on `lo`")),
+        first("settings", "tickle", text("`true`, unless the system's `interface` is `lo`")),
         first("checks", "timeout", text("its `interval`, but 1000 to 5000")),
         first("checks", "passes_on", text(r#"`"one"` with `"role": "primary"`; else by what flip has seen"#)),
         first("checks.http", "status", DefaultValue::Is(json!("200-399"))),

@@ -366,9 +366,11 @@ impl LinkFaults {
 }
 
 /// Returns whether an item is still in the config, and the driver's reports about it still apply.
+/// The driver reports nothing more about a system that this server has left.
 pub(crate) fn do_driver_reports_still_apply(at: ItemRef, to: &IndexMap, old: &Model, new: &Model) -> bool {
     let Some(after) = to.item(at) else { return false };
     let system = &new.systems[after.system];
     let is_same_system = old.systems[at.system].is_same_for_hooks(system);
-    is_same_system && system.keeps_instance_of_spec(old.item_at(at), new.item_at(after))
+    let has_left = old.takes_part(old.me, at.system) && !new.takes_part(new.me, after.system);
+    is_same_system && !has_left && system.keeps_instance_of_spec(old.item_at(at), new.item_at(after))
 }

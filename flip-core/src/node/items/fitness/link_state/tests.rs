@@ -225,3 +225,16 @@ fn items_that_are_not_in_the_config_are_ignored() {
     }
     assert!(cluster[0].parts.items.fitness.links.faults.is_empty());
 }
+
+#[test]
+fn a_server_that_leaves_a_system_is_not_failing_in_it() {
+    let mut cluster = cluster();
+    lose(&mut cluster, 2);
+    cluster.run(MS(1000));
+    let listed = |cluster: &TestCluster| cluster[0].status(cluster.now).items[0].holders.len();
+    assert_eq!(listed(&cluster), 2);
+
+    cluster.edit(0, r#"[{"change_server": {"id": "c", "change": {"systems": []}}}]"#);
+    cluster.run(MS(3000));
+    assert_eq!(listed(&cluster), 1, "{:?}", cluster.states());
+}

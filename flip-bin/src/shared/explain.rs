@@ -96,7 +96,10 @@ fn describe_holders(why: &ItemExplanation) -> Vec<String> {
     }
 
     if !why.holders.iter().any(|holder| holder.state == ItemState::Active) {
-        lines.insert(0, "no server holds it".to_owned());
+        // Without a quorum, the servers behind the cut may well hold it.
+        let is_cut_off = why.waits.iter().any(|reason| matches!(reason, WaitReason::NoQuorum { .. }));
+        let reached = if is_cut_off { format!(" that {} reaches", why.node) } else { String::new() };
+        lines.insert(0, format!("no server{reached} holds it"));
     }
     if let Some(failure) = &why.failure {
         let retry =

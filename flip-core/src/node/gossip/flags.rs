@@ -352,7 +352,11 @@ impl FlagStore {
 
     /// Forgets the flags of servers and items that are not `known`.
     pub(crate) fn retain(&mut self, known: impl Fn(ShortId, Option<ItemId>) -> bool) {
+        let count = self.by_subject.len();
         self.by_subject.retain(|subject, _| known(ShortId(subject.server), subject.item.map(ItemId)));
+
+        // On the disk, they would apply again after a restart, if their server has returned.
+        self.dirty |= self.by_subject.len() < count;
         self.unclean.retain(|item| is_unclean_anywhere(&self.by_subject, *item));
     }
 
@@ -464,6 +468,29 @@ mod tests {
                 let base = &node.parts.base;
                 assert_eq!(base.gossip.is_drained(&base.cx, 2), later, "drained at first: {at_first}");
             }
+        }
+    }
+
+    #[test]
+    fn the_drain_of_a_removed_server_does_not_return_from_a_disk() {
+        let mut cluster = TestCluster::new("abc", |config| config.systems[0].items[0].checks.clear());
+        let add = r#"[{"set_server": {"id": "d", "value": {"ip": "10.0.0.4"}}}]"#;
+        cluster.run(MS(5000));
+        cluster.edit(0, add);
+        cluster.ask(0, Command::Drain { server: "d".to_owned() });
+        cluster.run(MS(5000));
+
+        for edit in [r#"[{"remove_server": {"id": "d"}}]"#, add] {
+            cluster.edit(0, edit);
+            cluster.run(MS(60_000));
+        }
+        cluster.kill(1);
+        cluster.start(1);
+        cluster.run(MS(20_000));
+
+        for node in cluster.nodes() {
+            let base = &node.parts.base;
+            assert!(!base.gossip.is_drained(&base.cx, base.cx.config.server_called("d").unwrap()));
         }
     }
 

@@ -75,19 +75,36 @@ impl Membership {
     pub(crate) fn merge_up_since(&mut self, cx: &mut Ctx, server: usize, generation: u64, since: Time) {
         let has_hold_down =
             self.records.get(server).flap_count(cx.now) > 0 || !cx.config.timing.start_delay.is_zero();
-        // `seen_before` moves the start of the uptime back to `since`, if that is earlier.
-        let was_up_earlier = self.view.seen_before(server, generation, since);
+        let was_up_earlier = if server == cx.config.me {
+            self.note_seen_up(cx, generation, since)
+        } else {
+            // `seen_before` moves the start of the uptime back to `since`, if that is earlier.
+            self.view.seen_before(server, generation, since)
+        };
         if was_up_earlier && has_hold_down {
             // The hold-down now ends earlier, so the server may already be a place for items.
             cx.changes.server_came_up = true;
         }
     }
 
-    /// Estimates since when the other servers count this node as up: not before it first saw a
-    /// quorum. If this node counted from its own start, its hold-down would end earlier here than
-    /// elsewhere, and it would take items back while the others still hold them.
+    /// Records since when another server has seen this node. Returns whether that is earlier than
+    /// this node has assumed.
+    fn note_seen_up(&mut self, cx: &Ctx, generation: u64, since: Time) -> bool {
+        let is_earlier = generation == cx.generation && since < self.own_up_since(cx, cx.now);
+        if is_earlier {
+            self.seen_up_since = Some(since);
+        }
+        is_earlier
+    }
+
+    /// Returns since when the other servers count this node as up. Unless one of them has named an
+    /// earlier time, that is taken to be its first quorum. If this node counted from its own start,
+    /// it would take items back while the others still hold them. If it counted from a later time,
+    /// they would leave items to it that it does not take yet.
     pub(crate) fn own_up_since(&self, cx: &Ctx, now: Time) -> Time {
-        self.view.get(cx.config.me).since.max(self.first_quorum_at.unwrap_or(now))
+        let estimate = self.first_quorum_at.unwrap_or(now);
+        let since = self.seen_up_since.map_or(estimate, |seen| seen.min(estimate));
+        self.view.get(cx.config.me).since.max(since)
     }
 
     /// Returns the time from which a server may get items.
@@ -136,6 +153,28 @@ mod tests {
                 members.hold_down_end(cx, 2, cluster.now) > cluster.now
             })
         });
+    }
+
+    /// a sees b return long before the two have a quorum again.
+    #[test]
+    fn a_server_that_returns_without_a_quorum_ends_its_hold_down_when_the_others_do() {
+        let mut cluster = TestCluster::new("abcde", |config| config.timing.mature = MS(60_000));
+        cluster.run(MS(10_000));
+        for server in 1..5 {
+            cluster.kill(server);
+            cluster.run(MS(3_000));
+        }
+        for server in 1..5 {
+            cluster.start(server);
+            cluster.run(MS(10_000));
+        }
+
+        let end_on = |node: usize| {
+            let LowerLayers { cx, members, .. } = &cluster[node].parts.base;
+            members.hold_down_end(cx, 1, cluster.now)
+        };
+        assert!(end_on(0) > cluster.now);
+        assert!(end_on(1).since(end_on(0)) < MS(100), "{:?} and {:?}", end_on(0), end_on(1));
     }
 
     #[test]

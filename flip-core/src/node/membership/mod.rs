@@ -121,6 +121,8 @@ pub(crate) struct Membership {
     pub(crate) first_heard_at: Option<Time>,
     /// When this node first saw a quorum.
     pub(crate) first_quorum_at: Option<Time>,
+    /// The earliest time since which another server is known to count this node as up.
+    seen_up_since: Option<Time>,
     /// Since when this node has seen a quorum without a break.
     quorum_since: Option<Time>,
     pub(crate) leaving: Option<LeaveState>,
@@ -159,6 +161,7 @@ impl Membership {
             ever_had_quorum: false,
             first_heard_at: None,
             first_quorum_at: None,
+            seen_up_since: None,
             quorum_since: None,
             leaving: None,
             removal: RemovalDetector::new(seed),
@@ -195,6 +198,7 @@ impl Membership {
             ever_had_quorum: _,
             first_heard_at: _,
             first_quorum_at: _,
+            seen_up_since: _,
             quorum_since: _,
             leaving,
             removal: _,

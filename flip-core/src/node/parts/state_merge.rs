@@ -107,14 +107,10 @@ impl NodeParts {
         }
         self.items.apply_pending_changes(&mut self.base);
 
-        // Verdicts and flaps concern this node too, but it needs no report that it is up.
-        if server == self.base.cx.config.me {
-            return;
-        }
-
         let generation = record.about.generation;
         match record.up_ms {
             Some(up_ms) => self.on_reported_up(from, server, generation, Duration::from_millis(up_ms.into())),
+            None if server == self.base.cx.config.me => {}
             // The sender does not count the member as up, so only the generation is noted.
             None => self.base.members.view.heard_of(server, generation),
         }
@@ -123,14 +119,17 @@ impl NodeParts {
     /// Merges the report of server `from` that a generation of a member has been up for a time.
     fn on_reported_up(&mut self, from: usize, server: usize, generation: u64, uptime: Duration) {
         let LowerLayers { cx, members, .. } = &mut self.base;
-        if !members.view.is_up(server) {
+        if server != cx.config.me && !members.view.is_up(server) {
             // `note_alive` below marks the member as up, although this node has only the word of
             // `from` for that. Some decisions, such as whether a voter counts towards a quorum,
             // also ask whether this node has heard the member itself. A contact from before the
             // member's return must not pass for that, so it is forgotten first.
             members.clear_last_heard(server, cx.now);
         }
-        self.note_alive(server, generation);
+        // This node needs no report that it is up, but learns since when the others think so.
+        if server != cx.config.me {
+            self.note_alive(server, generation);
+        }
 
         let LowerLayers { cx, members, .. } = &mut self.base;
         let since = cx.now - uptime;

@@ -50,6 +50,10 @@ struct AppliedNote {
     /// that only repeats an earlier change, and would undo a command.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     previous: Option<Value>,
+    /// True if the key had no value before. It is set only for a late repetition: otherwise a file
+    /// that removes the key is not taken for a repetition.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    was_absent: bool,
     /// True if the server that made the change had never loaded a file with `previous`. The order
     /// of the two files is then unknown: the one that was merged later may be the older one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -58,7 +62,7 @@ struct AppliedNote {
 
 /// The value that a key had in *applied* before its last change.
 pub(super) struct PreviousValue {
-    pub(super) value: Value,
+    pub(super) value: Option<Value>,
     /// True if it was replaced by a server that had not loaded it.
     pub(super) is_concurrent: bool,
 }
@@ -126,7 +130,19 @@ impl Catalog {
     /// Returns the value that a key had in *applied* before its last change.
     pub(super) fn previous_value(&self, key: &CatalogKey, path: &KeyPath) -> Option<PreviousValue> {
         let note: AppliedNote = self.read_note(&applied_note_key(key, Some(path)))?;
-        Some(PreviousValue { value: note.previous?, is_concurrent: note.concurrent })
+        let is_known = note.previous.is_some() || note.was_absent;
+        is_known.then_some(PreviousValue { value: note.previous, is_concurrent: note.concurrent })
+    }
+
+    /// Returns whether a file gives a key its previous value back, on a server that has loaded no
+    /// file since the key's last change. The key may have come back to the value that this server
+    /// has loaded, so the values alone do not show that it has missed two changes.
+    fn is_late_repetition(&self, note: &CatalogKey, value: Option<&Value>) -> bool {
+        let Some(loaded) = self.loaded_file() else { return false };
+        let stamp_of = |note: &CatalogKey| self.active(note).map(|record| record.stamp);
+
+        self.read_note(note).is_some_and(|last: AppliedNote| last.previous.as_ref() == value)
+            && stamp_of(&seen_note_key(loaded.file.entries_hash)) < stamp_of(note)
     }
 
     /// Returns the notes of one kind that are in effect, the oldest first.
@@ -280,16 +296,19 @@ impl CatalogTransaction {
         }
 
         for (note, change) in notes {
-            let (previous, concurrent) = match &change {
-                Applied::Key(_, path, _) => {
-                    (before.value(key, path).cloned(), plan.has_unloaded_value(key, path))
+            let (previous, was_absent, concurrent) = match &change {
+                Applied::Key(_, path, value) => {
+                    let previous = before.value(key, path).cloned();
+                    let is_late = catalog.is_late_repetition(&note, value.as_ref());
+                    let was_absent = is_late && previous.is_none();
+                    (previous, was_absent, is_late || plan.has_unloaded_value(key, path))
                 }
-                Applied::Entry(..) => (None, false),
+                Applied::Entry(..) => (None, false, false),
             };
             // A long previous value is dropped, so that the note has room for the new value.
             let previous = previous.filter(|value| value.to_string().len() <= MAX_PREVIOUS_VALUE_LEN);
 
-            let text = json!(AppliedNote { change, previous, concurrent }).to_string();
+            let text = json!(AppliedNote { change, previous, was_absent, concurrent }).to_string();
             if text.len() > MAX_CATALOG_ENTRY_LEN {
                 let why =
                     format!("{key} is too large to change: the maximum is {MAX_CATALOG_ENTRY_LEN} bytes");

@@ -318,7 +318,7 @@ fn drop_repeated_changes(
         paths.retain(|path| {
             let Some(previous) = catalog.previous_value(key, path) else { return true };
             let is_unordered = previous.is_concurrent || loaded.value(key, path) != applied.value(key, path);
-            let is_repeated = is_unordered && file.value(key, path) == Some(&previous.value);
+            let is_repeated = is_unordered && file.value(key, path) == previous.value.as_ref();
             // If the running value equals *applied*, there is no command to undo.
             !is_repeated || running.value(key, path) == applied.value(key, path)
         });

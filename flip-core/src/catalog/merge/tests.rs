@@ -168,6 +168,27 @@ fn a_server_that_catches_up_after_its_late_file_keeps_a_command_but_a_revert_und
     }
 }
 
+/// a has set the key and removed it again, so b's late file finds the value that b has loaded.
+#[test]
+fn a_server_that_has_missed_two_changes_catches_up_without_undoing_a_command() {
+    let release = |number: u64, timeout: Option<&str>| {
+        file(|file| {
+            file["servers"]["a"]["priority"] = json!(number);
+            if let Some(timeout) = timeout {
+                file["cluster"]["system"]["ip"]["timeout"] = json!(timeout);
+            }
+        })
+    };
+    let mut cluster = Cluster::new(&file(|_| ()));
+    cluster.load("a", &release(1, Some("7s")));
+    cluster.load("a", &release(3, None));
+    cluster.load("b", &release(2, Some("7s")));
+    cluster.set("timeout", json!("20s"));
+
+    cluster.load("b", &release(4, None));
+    assert_eq!(cluster.system()["timeout"], "20s");
+}
+
 #[test]
 fn a_start_leaves_it_to_a_reload_whether_its_file_is_later_than_a_command() {
     let with_failback = |failback: &str| with_setting("failback", json!(failback));

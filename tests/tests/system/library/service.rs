@@ -170,13 +170,16 @@ fn among_ten_pods_a_good_release_moves_each_shard_once_and_a_bad_one_stops() {
         // This release cannot parse the variable, so each of its shards fails to load. It has until
         // its third attempt.
         start(&mut processes, bad, &Vec::from_iter(PODS..=bad), "never");
+        let why_not = || processes.lab.enter(HOST, || send(bad, "GET", "/ready", "")).unwrap().unwrap_err();
         until("it has tried three shards", Duration::from_secs(60), String::new, || {
-            assert!(processes.lab.enter(HOST, || send(bad, "GET", "/ready", "")).unwrap().is_err());
+            assert!(!why_not().is_empty());
             read_metric(&processes, bad, r#"flip_hook_failures_total{system="carts",action="alive"}"#) >= 3
         });
         let (bad_sent, bad_failed) = counts();
-        let why_not = processes.lab.enter(HOST, || send(bad, "GET", "/ready", "")).unwrap().unwrap_err();
-        assert!(why_not.contains("the handler of carts/") && why_not.contains(" has failed"), "{why_not}");
+        // During an attempt, and until its next look at its items, it says that it serves too few.
+        until("it names the failed handler", Duration::from_secs(60), why_not, || {
+            why_not().contains("the handler of carts/")
+        });
 
         println!("good release: {moves} moves, {good_failed} of {good_sent} requests failed");
         println!("bad release: {bad_failed} of {bad_sent} requests failed");

@@ -137,7 +137,9 @@ impl FitnessTracker {
         at: ItemRef,
         problem: Option<String>,
     ) {
-        if !base.cx.config.has_item(at) {
+        // The driver keeps a system open after this server has left it.
+        let config = &base.cx.config;
+        if !config.has_item(at) || !config.takes_part(config.me, at.system) {
             return;
         }
 
@@ -366,7 +368,7 @@ impl LinkFaults {
 }
 
 /// Returns whether an item is still in the config, and the driver's reports about it still apply.
-/// The driver reports nothing more about a system that this server has left.
+/// Those about a system that this server has left do not.
 pub(crate) fn do_driver_reports_still_apply(at: ItemRef, to: &IndexMap, old: &Model, new: &Model) -> bool {
     let Some(after) = to.item(at) else { return false };
     let system = &new.systems[after.system];

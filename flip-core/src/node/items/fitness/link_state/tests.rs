@@ -237,4 +237,8 @@ fn a_server_that_leaves_a_system_is_not_failing_in_it() {
     cluster.edit(0, r#"[{"change_server": {"id": "c", "change": {"systems": []}}}]"#);
     cluster.run(MS(3000));
     assert_eq!(listed(&cluster), 1, "{:?}", cluster.states());
+
+    lose(&mut cluster, 2);
+    cluster.run(MS(1000));
+    assert_eq!(listed(&cluster), 1, "{:?}", cluster.states());
 }

@@ -96,8 +96,9 @@ fn describe_holders(why: &ItemExplanation) -> Vec<String> {
     }
 
     if !why.holders.iter().any(|holder| holder.state == ItemState::Active) {
-        // Without a quorum, the servers behind the cut may well hold it.
-        let is_cut_off = why.waits.iter().any(|reason| matches!(reason, WaitReason::NoQuorum { .. }));
+        // A server that does not answer may well hold it.
+        let mut waits = why.waits.iter();
+        let is_cut_off = waits.any(|it| matches!(it, WaitReason::NoQuorum { .. } | WaitReason::Case { .. }));
         let reached = if is_cut_off { format!(" that {} reaches", why.node) } else { String::new() };
         lines.insert(0, format!("no server{reached} holds it"));
     }
@@ -375,6 +376,11 @@ Last moves
   1 min ago: became active on b
 ";
         assert_eq!(render(&why, true), expected);
+
+        let waits = vec![WaitReason::NoQuorum { live: 1, quorum: 2 }];
+        let text = render(&ItemExplanation { waits, ..why.clone() }, false);
+        assert!(text.contains("\n  no server that a reaches holds it\n"), "{text}");
+
         let at_home =
             ItemExplanation { waits: Vec::new(), lease: None, cases: Vec::new(), moves: Vec::new(), ..why };
         let text = render(&at_home, false);

@@ -19,6 +19,8 @@ use crate::support::run::Run;
 
 /// The commits of `DOWNGRADE_TARGETS`.
 const COMMITS: [&str; 5] = ["a547dcd", "0991801", "22b1e62", "f5c25d62", "2efe4220"];
+/// No later release has added a key to the config.
+const LAST_WITH_NEW_KEYS: &str = "f5c25d62";
 
 type Keys = Map<String, Value>;
 
@@ -195,9 +197,6 @@ fn the_release_loads_the_configs_that_the_guard_passes_and_no_others() {
     println!("the guard passes {passed_count} variants, and holds back {held_back_count}");
     assert!(wrong.is_empty(), "correct `config::releases`: {wrong:#?}");
     assert!(passed_count > 150, "too few of the variants are valid");
-    // The last release may know every key.
-    assert!(
-        held_back_count > 15 || COMMITS.last() == Some(&&*commit),
-        "too few of the variants are held back"
-    );
+    let knows_every_key = COMMITS.iter().skip_while(|it| **it != LAST_WITH_NEW_KEYS).any(|it| *it == commit);
+    assert!(held_back_count > 15 || knows_every_key, "too few of the variants are held back");
 }

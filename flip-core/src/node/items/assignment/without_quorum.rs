@@ -78,7 +78,10 @@ impl Items {
 impl LowerLayers {
     /// Returns whether an item follows the placement over the reachable servers.
     pub(crate) fn is_placed_over_reachable(&self, at: ItemRef) -> bool {
-        self.cx.isolation_policy(at) == IsolationPolicy::Take && self.is_verdict_impossible()
+        // Each step of an item asks this. Most systems have no such item, and need no look at it.
+        self.cx.config.systems[at.system].items.has_any(ItemProperty::TakenWithoutQuorum)
+            && self.cx.isolation_policy(at) == IsolationPolicy::Take
+            && self.is_verdict_impossible()
     }
 }
 

@@ -178,7 +178,8 @@ fn among_ten_pods_a_good_release_moves_each_shard_once_and_a_bad_one_stops() {
         let (bad_sent, bad_failed) = counts();
         // During an attempt, and until its next look at its items, it says that it serves too few.
         until("it names the failed handler", Duration::from_secs(60), why_not, || {
-            why_not().contains("the handler of carts/")
+            let answer = why_not();
+            answer.contains("the handler of carts/") && answer.contains(" has failed")
         });
 
         println!("good release: {moves} moves, {good_failed} of {good_sent} requests failed");

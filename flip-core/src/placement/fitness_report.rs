@@ -76,14 +76,14 @@ impl FitnessReport {
         find_item: impl Fn(ItemId) -> Option<ItemRef>,
     ) -> Self {
         let is_listed = |id: ItemId| unfit.contains_key(&id);
-        let kind_of = |subject| marked_kinds().find(|kind| is_listed(fault_marker(*kind, subject)));
 
         let mut items = SortedMap::<_, ItemFitness>::new();
         let mut system_kinds = SortedMap::new();
         for (&id, &fitness) in unfit {
             if let Some(at) = find_item(id) {
                 let of_system = system_kinds.entry(at.system).or_insert_with(|| {
-                    kind_of(system_subject(&config.systems[at.system])).unwrap_or(FaultKind::Unknown)
+                    let subject = system_subject(&config.systems[at.system]);
+                    listed_kind(subject, is_listed).unwrap_or(FaultKind::Unknown)
                 });
                 let item = items.entry(at).or_default();
                 item.fitness = fitness;
@@ -163,7 +163,7 @@ impl FitnessReport {
     }
 }
 
-/// Returns the stage of a server. This and the next two functions are for a plan, whose released
+/// Returns the stage of a server. This and the next three functions are for a plan, whose released
 /// input has the lists of the wire.
 pub(super) fn decode_stage(is_listed: impl Fn(ItemId) -> bool) -> MemberStage {
     let found = STAGE_MARKERS.iter().find(|(_, marker)| is_listed(*marker));
@@ -177,6 +177,13 @@ pub(super) fn decode_check_results(
     is_listed: impl Fn(ItemId) -> bool,
 ) -> Vec<bool> {
     (0..compared_count(config, at)).map(|check| !is_listed(check_marker(config, at, check))).collect()
+}
+
+/// Returns the kind of fault of an item that a server lists as unfit.
+pub(super) fn decode_fault(config: &Model, at: ItemRef, is_listed: impl Fn(ItemId) -> bool) -> FaultKind {
+    listed_kind(config.item_at(at).id, &is_listed)
+        .or_else(|| listed_kind(system_subject(&config.systems[at.system]), &is_listed))
+        .unwrap_or(FaultKind::Unknown)
 }
 
 /// Returns whether a listed id says that something is wrong, and not only which stage a server has.
@@ -198,6 +205,11 @@ fn check_marker(config: &Model, at: ItemRef, check: usize) -> ItemId {
 
 fn marked_kinds() -> impl Iterator<Item = FaultKind> {
     MARKED_KINDS.into_iter().map(|(kind, _)| kind)
+}
+
+/// Returns the kind of fault whose marker is listed for an item or a system.
+fn listed_kind(subject: ItemId, is_listed: impl Fn(ItemId) -> bool) -> Option<FaultKind> {
+    marked_kinds().find(|kind| is_listed(fault_marker(*kind, subject)))
 }
 
 /// Returns the marker of a kind of fault, for an item or for a [whole system](system_subject).

@@ -27,6 +27,7 @@ use self::what_if::apply_what_if;
 use super::eligible::SystemRules;
 use super::{Holders, Homes};
 pub use crate::aliases::placement_plan::*;
+use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::config::{Config, IsolationPolicy, Model, ModelItem};
 
@@ -54,7 +55,7 @@ pub(crate) fn plan_for_model(
 
     let placed_before = place_all(config, state_before);
     let quorum = quorum_after(config, &state_after.present);
-    let placed_after = place_all(&config_after, &state_after);
+    let placed_after = place_finally(&config_after, &mut state_after);
 
     let mut loads: Vec<_> = config
         .servers
@@ -108,6 +109,21 @@ pub(crate) fn place_all(config: &Model, state: &ClusterState) -> Vec<Vec<Holders
             SystemRules::new(config, system, cluster).place(Homes::new(config, system), state.steady).to_vec()
         })
         .collect()
+}
+
+/// Like [`place_all`], after the servers have reacted to that placement: a server ends the
+/// hold-down of its health checks for an item that has no fit holder.
+fn place_finally(config: &Model, state: &mut ClusterState) -> Vec<Vec<Holders>> {
+    let placed = place_all(config, state);
+
+    let mut has_ended_any = false;
+    for at in config.item_refs() {
+        let is_fit = |holder: &usize| state.present.fitness(*holder, config.item_at(at)) == Fitness::Fit;
+        if !placed[at.system][at.item].iter().any(is_fit) {
+            has_ended_any |= state.present.end_check_hold_downs(config, at);
+        }
+    }
+    if has_ended_any { place_all(config, state) } else { placed }
 }
 
 fn quorum_after(config: &Model, present: &ClusterSnapshot) -> QuorumAfter {

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::base::fitness::Fitness;
+use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::member_stage::MemberStage;
 use crate::base::time::Time;
@@ -75,6 +75,29 @@ impl ClusterSnapshot {
         }
     }
 
+    /// Returns whether a server lists an id among those for which it is unfit.
+    fn is_listed(&self, server: usize, id: ItemId) -> bool {
+        self.items.get(&id).is_some_and(|condition| condition.unfit.contains_key(&server))
+    }
+
+    /// Makes the servers fit for an item that are unfit only by the hold-down of a health check.
+    /// Returns whether there were any.
+    pub(super) fn end_check_hold_downs(&mut self, config: &Model, at: ItemRef) -> bool {
+        let id = config.item_at(at).id;
+        let Some(condition) = self.items.get(&id) else { return false };
+        let fault_on = |server| fitness_report::decode_fault(config, at, |id| self.is_listed(server, id));
+        let recovered: Vec<_> =
+            condition.unfit.keys().copied().filter(|server| fault_on(*server) == FaultKind::Old).collect();
+
+        // A server also reports an unhealthy item as `Failing`.
+        let condition = self.items.entry(id).or_default();
+        for server in &recovered {
+            condition.unfit.remove(server);
+            condition.failing.remove(server);
+        }
+        !recovered.is_empty()
+    }
+
     pub(super) fn fitness(&self, server: usize, item: &ModelItem) -> Fitness {
         self.items
             .get(&item.id)
@@ -133,11 +156,6 @@ impl HypotheticalCluster<'_> {
     fn item_condition(&self, at: ItemRef) -> Option<&ItemCondition> {
         self.state.present.items.get(&self.config.item_at(at).id)
     }
-
-    /// Returns whether a server lists an id among those for which it is unfit.
-    fn is_listed(&self, server: usize, id: ItemId) -> bool {
-        self.state.present.items.get(&id).is_some_and(|condition| condition.unfit.contains_key(&server))
-    }
 }
 
 impl EligibilitySource for HypotheticalCluster<'_> {
@@ -158,7 +176,7 @@ impl EligibilitySource for HypotheticalCluster<'_> {
     }
 
     fn stage(&self, server: usize) -> MemberStage {
-        fitness_report::decode_stage(|id| self.is_listed(server, id))
+        fitness_report::decode_stage(|id| self.state.present.is_listed(server, id))
     }
 
     fn is_any_unfit(&self) -> bool {
@@ -171,7 +189,7 @@ impl EligibilitySource for HypotheticalCluster<'_> {
     }
 
     fn check_results(&self, server: usize, at: ItemRef) -> Vec<bool> {
-        fitness_report::decode_check_results(self.config, at, |id| self.is_listed(server, id))
+        fitness_report::decode_check_results(self.config, at, |id| self.state.present.is_listed(server, id))
     }
 
     fn is_failing(&self, server: usize, at: ItemRef) -> bool {

@@ -9,7 +9,7 @@ use crate::config::{
 };
 use crate::interface::NodeInput;
 use crate::io::Command;
-use crate::placement::plan::{self, ClusterState};
+use crate::placement::plan::{self, ClusterState, WhatIf};
 use crate::report::status::{HealthLevel, PROBLEMS_FACT};
 use crate::testing;
 use crate::testing::cluster::{CheckAnswer, ITEM, MS, TestCluster};
@@ -285,6 +285,28 @@ fn only_the_holder_runs_a_check_that_passes_on_the_holder() {
     cluster.effects.check_answers[0] = CheckAnswer::Sick;
     cluster.run(MS(6000));
     assert!(matches!(cluster.holders()[..], [1 | 2]), "{:?}", cluster.states());
+}
+
+#[test]
+fn a_plan_counts_on_a_server_in_the_hold_down_of_a_check_only_if_no_other_one_is_fit() {
+    let mut cluster = started(|_| {});
+    time_out_until_moved(&mut cluster, CheckAnswer::Never, CheckAnswer::Well);
+    let [holder] = cluster.holders()[..] else { panic!("{:?}", cluster.states()) };
+    let other = 3 - holder;
+    let name = |server: usize| ["a", "b", "c"][server].to_owned();
+    let successors = |cluster: &TestCluster| {
+        let plan = cluster[other].plan(&[WhatIf::Down(name(holder))], cluster.now).unwrap();
+        plan.moves[0].to.clone()
+    };
+    assert_eq!(successors(&cluster), [name(other)]);
+
+    cluster.effects.check_answers[other] = CheckAnswer::Sick;
+    cluster.run(MS(5000));
+    assert_eq!(successors(&cluster), ["a"]);
+
+    cluster.cut_off(&[holder]);
+    cluster.run(MS(5000));
+    assert!(cluster.holders().contains(&0), "{:?}", cluster.states());
 }
 
 #[test]

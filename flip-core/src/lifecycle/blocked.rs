@@ -5,13 +5,12 @@
 //! - It fetches the catalog from one member after the other, because the operator may add the
 //!   server again or correct its address there.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use rand::RngExt;
 
 use super::attempt::{Attempt, AttemptEnd};
-use super::interface::{Context, LifecycleInput, LifecycleOutput};
+use super::interface::{Context, LifecycleInput, LifecycleOutput, WaitReason};
 use super::server::{IsLocal, Server, StartBlocker};
 use crate::base::time::Time;
 use crate::catalog::Catalog;
@@ -23,12 +22,13 @@ const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The state of a server that waits for an operator.
 pub(super) struct Blocked {
-    /// The addresses of which one would unblock the server.
-    addresses: Vec<SocketAddr>,
+    blocker: StartBlocker,
     next_address_poll: Time,
     fetch: Fetch,
     /// Number of fetches so far, which selects the next member.
     fetch_count: usize,
+    /// Number of fetches in a row that have not reached their member.
+    unreached_count: usize,
     /// True once a fetch has succeeded, so that the catalog has to be stored before the start.
     has_fetched: bool,
 }
@@ -40,12 +40,13 @@ enum Fetch {
 
 impl Blocked {
     pub(super) fn start(cx: &mut Context, blocker: StartBlocker) -> Self {
-        cx.report_waiting(blocker.reason);
+        cx.report_waiting(blocker.reason.clone());
         Self {
-            addresses: blocker.addresses,
+            blocker,
             next_address_poll: cx.now + ADDRESS_POLL_INTERVAL,
             fetch: Fetch::Pausing(cx.now + FETCH_INTERVAL),
             fetch_count: 0,
+            unreached_count: 0,
             has_fetched: false,
         }
     }
@@ -55,7 +56,7 @@ impl Blocked {
             Fetch::Pausing(until) => Some(*until),
             Fetch::Running(attempt) => attempt.timeout(),
         };
-        let poll = (!self.addresses.is_empty()).then_some(self.next_address_poll);
+        let poll = (!self.blocker.addresses.is_empty()).then_some(self.next_address_poll);
         [fetch, poll].into_iter().flatten().min()
     }
 
@@ -74,8 +75,8 @@ impl Blocked {
         }
 
         if let Some(blocker) = server.blocker(is_local) {
-            cx.report_waiting(blocker.reason);
-            self.addresses = blocker.addresses;
+            cx.report_waiting(blocker.reason.clone());
+            self.blocker = blocker;
             return false;
         }
 
@@ -94,7 +95,7 @@ impl Blocked {
             return false;
         }
         self.next_address_poll = now + ADDRESS_POLL_INTERVAL;
-        self.addresses.iter().copied().any(is_local)
+        self.blocker.addresses.iter().copied().any(is_local)
     }
 
     /// Continues the fetch. Returns whether a catalog has arrived, which is then merged into the
@@ -124,15 +125,23 @@ impl Blocked {
             Fetch::Running(attempt) => {
                 let end = attempt.handle(cx, input)?;
                 self.fetch = Fetch::Pausing(cx.now + FETCH_INTERVAL);
-                match end {
-                    AttemptEnd::Joined(catalog) => Some(catalog),
-                    AttemptEnd::Unreachable { .. }
-                    | AttemptEnd::Unauthenticated(_)
-                    | AttemptEnd::Postponed(_)
-                    | AttemptEnd::Refused(_) => None,
-                }
+                let is_reached = !matches!(end, AttemptEnd::Unreachable { .. });
+                self.unreached_count = if is_reached { 0 } else { self.unreached_count + 1 };
+                self.report_unreachable_members(cx, server);
+
+                let AttemptEnd::Joined(catalog) = end else { return None };
+                Some(catalog)
             }
         }
+    }
+
+    /// Tells the operator if a removed server reaches no member, because it then cannot learn that
+    /// it was added again.
+    fn report_unreachable_members(&mut self, cx: &mut Context, server: &Server) {
+        let WaitReason::Removed { unreachable, .. } = &mut self.blocker.reason else { return };
+        let members = server.known_members();
+        *unreachable = if self.unreached_count >= members.len() { members } else { Vec::new() };
+        cx.report_waiting(self.blocker.reason.clone());
     }
 
     fn begin_fetch(&mut self, cx: &mut Context, server: &Server) {

@@ -13,6 +13,7 @@ use rand::rngs::StdRng;
 use crate::base::time::Time;
 use crate::catalog::Catalog;
 use crate::config::SeedAddress;
+use crate::report::hint::join_first_names;
 
 /// Something that has happened to a server whose node does not run yet.
 #[derive(Debug)]
@@ -72,7 +73,8 @@ pub enum WaitReason {
     /// The last attempt to join or to bootstrap has failed like this.
     Joining(String),
     /// It was removed, and its file is not one for joining. `command` adds it again.
-    Removed { id: String, command: String },
+    /// `unreachable` has all members that it knows if none of them answers, and is empty otherwise.
+    Removed { id: String, command: String, unreachable: Vec<SocketAddr> },
     /// Its host has none of its addresses.
     AddressMissing { id: String, ip: IpAddr },
 }
@@ -81,11 +83,26 @@ impl fmt::Display for WaitReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Joining(why) => write!(f, "joining: {why}; trying again"),
-            Self::Removed { id, command } => write!(
-                f,
-                "server {id} was removed from the cluster and holds no items; to add it again, run \
-                 `{command}` on another server"
-            ),
+            Self::Removed { id, command, unreachable } => {
+                write!(
+                    f,
+                    "server {id} was removed from the cluster and holds no items; to add it again, run \
+                     `{command}` on another server"
+                )?;
+                if unreachable.is_empty() {
+                    return Ok(());
+                }
+
+                let addresses: Vec<_> = unreachable.iter().map(ToString::to_string).collect();
+                let addresses: Vec<_> = addresses.iter().map(String::as_str).collect();
+                write!(
+                    f,
+                    ". No other server answers at {}. If their addresses have changed, correct them in this \
+                     server's config file, and restart flip. If all are gone for good, remove them from that \
+                     file, and restart flip with an empty state dir",
+                    join_first_names(&addresses)
+                )
+            }
             Self::AddressMissing { id, ip } => {
                 write!(f, "server {id} is waiting for its address {ip}, which is not assigned to this host")
             }

@@ -179,7 +179,8 @@ impl Server {
         let ServerFile { config, layer, local, .. } = &self.file;
         let own = config.my();
         if self.is_removed() {
-            let reason = WaitReason::Removed { id: own.id.clone(), command: server_add_command(config) };
+            let command = server_add_command(config);
+            let reason = WaitReason::Removed { id: own.id.clone(), command, unreachable: Vec::new() };
             return Some(StartBlocker { reason, addresses: Vec::new() });
         }
 

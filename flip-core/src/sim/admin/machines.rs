@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::catalog::Edit;
 use crate::interface::{CommandFailure, FailureKind, NodeInput};
@@ -103,6 +103,18 @@ impl AdminCluster {
     pub(super) fn reboot(&mut self, at: usize) {
         self.fleet.power_off(at);
         self.fleet.start(at);
+    }
+
+    /// Makes the config file of a machine list these servers, at their present addresses.
+    pub(super) fn list_servers_in_file(&mut self, at: usize, servers: &[usize]) {
+        let machines = &mut self.fleet.machines;
+        let mut file: Value = serde_json::from_str(&machines[at].file).expect("the file is JSON");
+        file["servers"] = json!({});
+        for &server in servers {
+            let entry = json!({ "ip": machines[server].addr.ip(), "systems": ["job"] });
+            file["servers"][MACHINE_IDS[server]] = entry;
+        }
+        machines[at].file = format!("{file:#}");
     }
 
     /// Returns the version of the config file that a machine runs.

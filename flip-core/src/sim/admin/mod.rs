@@ -25,8 +25,9 @@ use self::accident::AdminGoal;
 use self::machines::{AdminCluster, CommandError, ITEMS, MACHINE_IDS};
 pub use self::tally::AdminTally;
 use super::check::Violation;
-use super::fleet::{Fleet, Mode};
+use super::fleet::{Disk, Fleet, Mode};
 use crate::catalog::{Catalog, CatalogKey, Edit};
+use crate::lifecycle::WaitReason;
 use crate::report::hint::{HintStep, StepPrecondition};
 
 /// How often the admin looks at the hints.
@@ -227,6 +228,10 @@ impl SimAdmin {
             }
             let wrong = wrong.unwrap_or_else(|| "all is well".to_owned());
             let Some((at, step, cost)) = self.next_step() else {
+                if self.help_removed_server() {
+                    self.outcome.steps += 1;
+                    continue;
+                }
                 return self.machines.fleet.fail("W1", format!("{wrong}, and no hint says what to do"));
             };
             let line = format!("{wrong}. {}: {step}", MACHINE_IDS[at]);
@@ -241,6 +246,32 @@ impl SimAdmin {
         if let Some(wrong) = self.wait() {
             self.machines.fleet.fail("W1", format!("{wrong} after {MAX_REPAIR_STEPS} steps"));
         }
+    }
+
+    /// Follows the advice of a server that takes itself for removed, and reaches no other one.
+    /// Returns whether there was such a server.
+    fn help_removed_server(&mut self) -> bool {
+        let living = self.living();
+        let is_alone = |at: &usize| {
+            let reason = self.machines.fleet.machines[*at].wait_reason();
+            matches!(reason, Some(WaitReason::Removed { unreachable, .. }) if !unreachable.is_empty())
+        };
+        let Some(at) = living.iter().copied().find(is_alone) else { return false };
+
+        self.machines.fleet.power_off(at);
+        self.machines.list_servers_in_file(at, &living);
+        let step = if living == [at] {
+            self.machines.fleet.machines[at].disk = Disk::EMPTY;
+            "deletes the state dir"
+        } else {
+            "corrects the addresses in the config file"
+        };
+        self.outcome.story.push(format!("{} reaches no other server, so the admin {step}", MACHINE_IDS[at]));
+
+        self.machines.fleet.start(at);
+        self.machines.pass_time(POLL_INTERVAL);
+        self.forget_lost();
+        true
     }
 
     /// Returns the steps of all hints, each with the machine that shows it, and whether it costs

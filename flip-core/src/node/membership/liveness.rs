@@ -54,13 +54,14 @@ impl Membership {
         }
 
         reached!("swim: a member was discovered through gossip");
-        // Earlier contacts were with a former generation, and say nothing about this one.
-        self.clear_last_heard(server, cx.now);
         Some(server)
     }
 
     /// Reports that a server is up, and forgets what was known of its former generation.
     pub(crate) fn reset_for_new_generation(&mut self, cx: &mut Ctx, server: usize) {
+        // This node may have only the word of another server for it. A voter counts towards a quorum
+        // once this node has heard it, and earlier contacts were with a former generation.
+        self.records.get_mut(server).last_heard.take_if(|at| *at < cx.now);
         self.drop_case(cx, server);
         self.forget_config(server);
         self.records.get_mut(server).forget_feature_version();

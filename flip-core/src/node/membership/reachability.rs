@@ -92,10 +92,4 @@ impl Membership {
     pub(crate) fn last_heard(&self, server: usize) -> Option<Time> {
         self.records.get(server).last_heard
     }
-
-    /// Forgets that a server was heard earlier, because others report that a new generation of it
-    /// is up.
-    pub(crate) fn clear_last_heard(&mut self, server: usize, now: Time) {
-        self.records.get_mut(server).last_heard.take_if(|at| *at < now);
-    }
 }

@@ -118,16 +118,8 @@ impl NodeParts {
 
     /// Merges the report of server `from` that a generation of a member has been up for a time.
     fn on_reported_up(&mut self, from: usize, server: usize, generation: u64, uptime: Duration) {
-        let LowerLayers { cx, members, .. } = &mut self.base;
-        if server != cx.config.me && !members.view.is_up(server) {
-            // `note_alive` below marks the member as up, although this node has only the word of
-            // `from` for that. Some decisions, such as whether a voter counts towards a quorum,
-            // also ask whether this node has heard the member itself. A contact from before the
-            // member's return must not pass for that, so it is forgotten first.
-            members.clear_last_heard(server, cx.now);
-        }
         // This node needs no report that it is up, but learns since when the others think so.
-        if server != cx.config.me {
+        if server != self.base.cx.config.me {
             self.note_alive(server, generation);
         }
 

@@ -45,6 +45,7 @@ impl Membership {
 
         let format = record.format_of(cx, digest);
         record.config.format = format.or(record.config.format);
+        record.config.is_stuck &= format.is_none();
         self.resend_digest_if_changed(cx, server, former_hash);
 
         let changed = if format.is_some() {
@@ -134,7 +135,12 @@ impl Membership {
         // it is advertised again a while later.
         let known = config.suspected_skew.filter(|(earlier, _)| *earlier == hashes);
         let (_, since) = *config.suspected_skew.insert(known.unwrap_or((hashes, cx.now)));
-        if cx.now.since(since) >= CONFIG_SPREAD_TIME && !is_replicating {
+        if cx.now.since(since) < CONFIG_SPREAD_TIME {
+            return;
+        }
+
+        config.is_stuck = true;
+        if !is_replicating {
             self.report_config_skew(cx, server);
         }
     }

@@ -69,6 +69,9 @@ pub(super) struct PeerConfigState {
     /// A copy of `hashes` if they differed from this node's, and since when; cleared when this node
     /// changes its config. The server is reported when it advertises the same difference again.
     pub(super) suspected_skew: Option<(ConfigHashes, Time)>,
+    /// True from when it has advertised the same difference twice, until it runs this node's config.
+    /// It then does not follow changes, as with a full disk.
+    pub(super) is_stuck: bool,
     /// True if it was reported to the operator because of its config.
     pub(super) is_reported: bool,
 }

@@ -43,9 +43,10 @@ impl Membership {
     /// may be waiting for this node to catch up.
     pub(crate) fn finish_shared_change(&mut self, cx: &Ctx) -> Vec<usize> {
         // `skewed_servers` are those whose digest differs even from the new config. That digest is
-        // from before the change, which they have probably made too.
+        // from before the change, which they have probably made too. A stuck server has not: if each
+        // change made it look well again, the wait to inherit its items would never end.
         for server in self.skewed_servers.clone() {
-            if !self.needs_digest_of_each_change(cx, server) {
+            if !self.needs_digest_of_each_change(cx, server) && !self.records.get(server).config.is_stuck {
                 self.records.get_mut(server).config.digest = None;
                 self.skewed_servers.remove(&server);
             }

@@ -271,6 +271,34 @@ fn a_full_disk_refuses_edits_and_changes_nothing() {
     assert!(cluster.is_one());
 }
 
+/// Otherwise the wait to inherit its items would begin anew with each change.
+#[test]
+fn a_large_cluster_remembers_through_changes_that_a_full_disk_cannot_follow() {
+    let mut cluster = TestCluster::daemons(3, "abcd");
+    (0..4).for_each(|node| cluster[node].parts.base.cx.scale.small_cluster = 2);
+    cluster.run(SECOND * 5);
+    // Voters tell each other of each change.
+    cluster
+        .answer(0, r#"[{"change_server": {"id": "d", "change": {"votes": false}}}]"#)
+        .expect("three remain");
+    cluster.run(SECOND * 20);
+    let full = 3;
+    let is_skewed = |cluster: &TestCluster| cluster[0].parts.base.members.has_other_config(full);
+
+    cluster.set_disk_full(full, true);
+    cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "p"}}]"#).expect("the voters have room");
+    cluster.run(SECOND * 10);
+    assert!(is_skewed(&cluster));
+
+    cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "q"}}]"#).expect("the voters have room");
+    assert_eq!(cluster.items(0), ["x", "y", "p", "q"]);
+    assert!(is_skewed(&cluster));
+
+    cluster.set_disk_full(full, false);
+    cluster.run(SECOND * 10);
+    assert!(!is_skewed(&cluster));
+}
+
 #[test]
 fn the_status_recovers_from_a_full_disk_without_another_edit() {
     let mut cluster = TestCluster::daemons(3, "abc");

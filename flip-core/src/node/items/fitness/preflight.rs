@@ -84,7 +84,9 @@ impl FitnessTracker {
         at: ItemRef,
         result: Result<(), String>,
     ) {
-        if !base.cx.config.has_item(at) {
+        // The driver keeps a system open after this server has left it.
+        let config = &base.cx.config;
+        if !config.has_item(at) || !config.takes_part(config.me, at.system) {
             return;
         }
 

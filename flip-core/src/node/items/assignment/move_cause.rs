@@ -101,7 +101,7 @@ impl Items {
 
     /// Returns why an item comes to the server that takes it.
     pub(crate) fn arrival_cause(&self, base: &LowerLayers, at: ItemRef, taker: usize) -> Reason {
-        if !base.members.has_quorum || base.is_placed_over_reachable(at) {
+        if base.moves_without_verdict(at) {
             return Reason::Isolated;
         }
         // A replica is taken from no other server.

@@ -83,6 +83,11 @@ impl LowerLayers {
             && self.cx.isolation_policy(at) == IsolationPolicy::Take
             && self.is_verdict_impossible()
     }
+
+    /// Returns whether this node would take an item although no quorum has declared its holder down.
+    pub(crate) fn moves_without_verdict(&self, at: ItemRef) -> bool {
+        !self.members.has_quorum || self.is_placed_over_reachable(at)
+    }
 }
 
 impl Assignment {

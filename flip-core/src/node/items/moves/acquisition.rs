@@ -219,7 +219,7 @@ impl Items {
         let may_keep = |holder: usize| gossip.may_keep(cx, members, holder);
         let holders = gossip.other_holders(cx, members, at);
         let holder = holders.iter().find(|holder| may_keep(**holder)).or(holders.first()).copied()?;
-        if !members.has_quorum || base.is_placed_over_reachable(at) {
+        if base.moves_without_verdict(at) {
             let is_kept = members.is_responsive(holder) && may_keep(holder);
             return is_kept.then_some(AcquireBlocker::KeptWithoutQuorum(holder));
         }

@@ -255,7 +255,7 @@ fn next_probe_delay(answered: Duration, max_delay: Duration) -> Duration {
 fn is_planned_move(base: &LowerLayers, at: ItemRef) -> bool {
     let LowerLayers { cx, members, .. } = base;
     // Without a quorum, nobody knows whether the last holder still has it.
-    if !members.has_quorum || base.is_placed_over_reachable(at) {
+    if base.moves_without_verdict(at) {
         return false;
     }
 

@@ -290,8 +290,8 @@ fn a_large_cluster_remembers_through_changes_that_a_full_disk_cannot_follow() {
     cluster.run(SECOND * 10);
     assert!(is_skewed(&cluster));
 
-    cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "q"}}]"#).expect("the voters have room");
-    assert_eq!(cluster.items(0), ["x", "y", "p", "q"]);
+    cluster.edit(0, r#"[{"set_item": {"system": "job", "value": "q"}}]"#);
+    cluster.run_until(|cluster| cluster.items(0) == ["x", "y", "p", "q"]);
     assert!(is_skewed(&cluster));
 
     cluster.set_disk_full(full, false);

@@ -77,10 +77,9 @@ impl ChurnWorld {
         self.edit(at, set_vote(&name_of(server), votes), false, Request::Vote(name_of(server), votes));
     }
 
-    /// Gives the last of five voters its vote back, and takes that of the one before it instead.
+    /// Takes the vote of a second one of five voters. One edit has to do it: a second edit would come
+    /// only after the next proposal, because each waits a moment for a server that does not answer.
     fn change_goal(&mut self) {
-        self.ask_for_vote(1, 4, true);
-        self.run_for(20);
         self.ask_for_vote(1, 3, false);
     }
 

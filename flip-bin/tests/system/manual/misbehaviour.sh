@@ -272,7 +272,7 @@ prepare_host() {
 
     systemctl daemon-reload
     systemctl enable --now flip-host@services flip-host@watched
-    systemd-run --quiet bash -c '. /shared/misbehaviour.sh; watch_host'
+    systemd-run --quiet bash -c '. /shared/misbehaviour.sh && watch_host'
     for name; do
         use_cell "$name"
         case $HOSTNAME-$way in web1-runs_at_home | web2-runs_on_standby) start_by_hand ;; esac
@@ -285,10 +285,18 @@ begin_cells() {
     local name
     flip system add services --on web1,web2 timeout=10s stop_timeout=2s parallel=32
     flip system add watched --handler services_up --on web1,web2 observe_interval=1h
+    # No semicolons: systemd 252 garbles them if it reloads its units before this one has started.
     for name; do
         systemd-run --quiet --unit "play-$name" --remain-after-exit bash -c \
-            ". /shared/helpers.sh; . /shared/misbehaviour.sh; use_cell $name; exec >/shared/cells/$name/log 2>&1; set -ex; ${name#*-}"
+            ". /shared/helpers.sh && . /shared/misbehaviour.sh && play_cell $name"
     done
+}
+
+play_cell() {
+    use_cell "$1"
+    exec >"$folder/log" 2>&1
+    set -ex
+    "$way"
 }
 
 await_cell() {

@@ -69,7 +69,7 @@ local function new(spec: Settings, context: any): any
 
   local function start(): string?
     -- The scripts `systemd` and `ocf` have no shell in between, so a missing program is an error of `exec`.
-    local has_run, code, why = pcall(run, "start")
+    local has_run, code, why = pcall(run, "start", nil)
     if has_run and code == 0 then
       return nil
     end

@@ -68,7 +68,10 @@ local function end_leftovers(context: any)
   -- If `flip-host@` is what has failed, only a resource that has started is in doubt.
   local has_context, why = pcall(context.exec, "true", {})
   if not has_context then
-    return if context.start_result() then error(why, 0) else nil
+    if context.start_result() then
+      error(why, 0)
+    end
+    return
   end
 
   flip.log.warn("processes are left after the stop, and ignore SIGTERM: killing them")

@@ -178,7 +178,7 @@ end
 
 local function stop(resource: Resource)
   change(resource, function()
-    local has_stopped, why = pcall(resource.stop)
+    local has_stopped, why = pcall(resource.stop :: () -> ...any)
     if not has_stopped and not has_never_started(resource) then
       error(why, 0)
     end

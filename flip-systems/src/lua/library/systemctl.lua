@@ -83,7 +83,8 @@ local function with_mount_error(unit: string, why: string): string
   end
 
   local arguments = { "--quiet", "--output=cat", "--since=-30s", "--lines=20", `--unit={unit}` }
-  local has_run, _, journal = pcall(flip.exec, "journalctl", arguments, { timeout = 2000 })
+  local options: ExecOptions = { timeout = 2000 }
+  local has_run, _, journal = pcall(flip.exec, "journalctl", arguments, options)
   local cause = nil
   for line in string.gmatch(if has_run then `\n{journal}` else "", "\n(u?mount[%w.]*[: ][^\n]+)") do
     cause = line

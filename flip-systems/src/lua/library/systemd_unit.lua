@@ -69,7 +69,7 @@ local function services_of_socket(unit: string, properties: { [string]: string }
   local services = {}
   for _, service in systemctl.units_in(if string.find(unit, "%.socket$") then properties.Triggers else nil) do
     if not pcall(flip.read, marker_of(service)) then
-      table.insert(services, service)
+      table.insert(services, service :: string)
     end
   end
   return services

@@ -12,7 +12,7 @@ local function pullers_of(properties: { [string]: string }): { string }
   local pullers = {}
   for _, property in PULLING_PROPERTIES do
     for _, unit in systemctl.units_in(properties[property]) do
-      table.insert(pullers, if string.find(unit, "%.target$") then 1 else #pullers + 1, unit)
+      table.insert(pullers, if string.find(unit, "%.target$") then 1 else #pullers + 1, unit :: string)
     end
   end
   return pullers

@@ -105,16 +105,24 @@ impl AdminCluster {
         self.fleet.start(at);
     }
 
-    /// Makes the config file of a machine list these servers, at their present addresses.
-    pub(super) fn list_servers_in_file(&mut self, at: usize, servers: &[usize]) {
+    /// Writes the present addresses of these servers into the config file of a machine.
+    pub(super) fn write_addresses_to_file(&mut self, at: usize, servers: &[usize]) {
         let machines = &mut self.fleet.machines;
         let mut file: Value = serde_json::from_str(&machines[at].file).expect("the file is JSON");
-        file["servers"] = json!({});
         for &server in servers {
             let entry = json!({ "ip": machines[server].addr.ip(), "systems": ["job"] });
             file["servers"][MACHINE_IDS[server]] = entry;
         }
         machines[at].file = format!("{file:#}");
+    }
+
+    /// Removes all other servers from the config file of a machine, and deletes its state dir.
+    pub(super) fn reset_to_single_server(&mut self, at: usize) {
+        let machine = &mut self.fleet.machines[at];
+        let mut file: Value = serde_json::from_str(&machine.file).expect("the file is JSON");
+        file["servers"] = json!({ MACHINE_IDS[at]: file["servers"][MACHINE_IDS[at]] });
+        machine.file = format!("{file:#}");
+        machine.disk = Disk::EMPTY;
     }
 
     /// Returns the version of the config file that a machine runs.

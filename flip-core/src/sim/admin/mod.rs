@@ -25,7 +25,7 @@ use self::accident::AdminGoal;
 use self::machines::{AdminCluster, CommandError, ITEMS, MACHINE_IDS};
 pub use self::tally::AdminTally;
 use super::check::Violation;
-use super::fleet::{Disk, Fleet, Mode};
+use super::fleet::{Fleet, Mode};
 use crate::catalog::{Catalog, CatalogKey, Edit};
 use crate::lifecycle::WaitReason;
 use crate::report::hint::{HintStep, StepPrecondition};
@@ -259,9 +259,9 @@ impl SimAdmin {
         let Some(at) = living.iter().copied().find(is_alone) else { return false };
 
         self.machines.fleet.power_off(at);
-        self.machines.list_servers_in_file(at, &living);
+        self.machines.write_addresses_to_file(at, &living);
         let step = if living == [at] {
-            self.machines.fleet.machines[at].disk = Disk::EMPTY;
+            self.machines.reset_to_single_server(at);
             "deletes the state dir"
         } else {
             "corrects the addresses in the config file"

@@ -1,12 +1,14 @@
 //! A daemon runs first and asks later: what it lacks at its start keeps it from nothing but what
 //! depends on that. Real daemons on loopback.
 
+use std::fs;
+
 use flip_core::status::Status;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::Who;
 use flip_tests::local::Local;
 use flip_tests::until::{until, until_logged, until_ok};
-use serde_json::Map;
+use serde_json::{Map, Value, json};
 
 use crate::support::run::Daemons;
 use crate::support::{self, TIMEOUT, healthy};
@@ -65,6 +67,29 @@ fn a_server_that_was_removed_enters_when_it_is_added_again() {
     until_ok("c is added", TIMEOUT, || local.flip(0, &command.split(' ').collect::<Vec<_>>()).result());
     local.until_all(2, TIMEOUT, |status| status.healthy() && status.members.len() == 3);
     local.until_all(3, TIMEOUT, Status::healthy);
+}
+
+/// Nobody is left who could add the server again. It says so, and its advice works.
+#[test]
+#[ignore = "system"]
+fn a_removed_server_whose_peers_are_gone_starts_anew_by_its_own_hint() {
+    let mut local = servers(3);
+    local.flip(0, &["server", "remove", "a", "--force"]).ok();
+    assert_eq!(local.wait(0).unwrap().code(), Some(0), "{}", local.log(0));
+    local.kill(1).unwrap();
+    local.kill(2).unwrap();
+    local.start(0).unwrap();
+    let advice = "If all are gone for good, remove them from that file";
+    until("a says what to do", TIMEOUT, || local.log(0), || local.log(0).contains(advice));
+
+    local.kill(0).unwrap();
+    let mut config: Value = serde_json::from_slice(&fs::read(local.config()).unwrap()).unwrap();
+    config["servers"] = json!({ "a": config["servers"]["a"] });
+    fs::write(local.config(), config.to_string()).unwrap();
+    fs::remove_dir_all(local.state_dir().join("a")).unwrap();
+    local.start(0).unwrap();
+
+    local.until_all(1, TIMEOUT, |status| status.healthy() && status.items[0].holders.len() == 1);
 }
 
 /// All servers but one are gone for good, and that one has restarted. What it says leads out.

@@ -42,6 +42,19 @@ fn each_item_of_a_system_has_its_own_kind() {
 }
 
 #[test]
+fn a_preflight_that_fails_after_the_server_has_left_the_system_is_no_fault() {
+    let mut cluster = started(|_| {});
+    cluster.edit(0, r#"[{"change_server": {"id": "c", "change": {"systems": []}}}]"#);
+    cluster.run(MS(3000));
+
+    cluster.feed(2, NodeInput::Preflight { item: ITEM, result: Err("no token".to_owned()) });
+    cluster.run(MS(1000));
+
+    assert_eq!(fault_on(&cluster, 2, ITEM), None);
+    assert_eq!(status(&cluster).items[0].holders.len(), 1, "{:?}", cluster.states());
+}
+
+#[test]
 fn a_dead_service_is_no_standby_for_a_role() {
     let http = HttpCheck {
         to: CheckEndpoint { host: "127.0.0.1".to_owned(), port: 8008 },

@@ -82,7 +82,7 @@ fn members_that_are_replaced_at_new_addresses_leave_no_shard_unserved_or_doubled
         footprints.push(deployment.footprint());
     }
     tenures.follow_until_spread(&deployment.processes, SHARDS);
-    println!("longest gap: {:?}", tenures.judge());
+    println!("longest gap: {:?}", tenures.judge(&deployment.processes));
 
     if rounds >= 60 {
         let peaks = |part: &[(u64, usize)]| part.iter().fold((0, 0), |(a, b), it| (it.0.max(a), it.1.max(b)));

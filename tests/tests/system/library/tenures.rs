@@ -10,6 +10,7 @@ use flip_tests::processes::{Line, Processes};
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The time for which one member has served one shard.
+#[derive(Debug)]
 struct Tenure {
     member: String,
     token: u64,
@@ -78,15 +79,19 @@ impl Tenures {
 
     /// Checks that each shard has had one holder at a time, each with a higher token. Returns the longest time
     /// for which one had none.
-    pub fn judge(mut self) -> Duration {
+    pub fn judge(mut self, processes: &Processes) -> Duration {
         let mut longest_gap = Duration::ZERO;
         for (shard, tenures) in &mut self.0 {
             tenures.sort_by_key(|tenure| tenure.begin);
             for (old, new) in tenures.iter().zip(&tenures[1..]) {
-                let pair = format!("shard {shard} from {} to {}", old.member, new.member);
-                let end =
-                    old.end.filter(|end| *end <= new.begin).unwrap_or_else(|| panic!("two holders: {pair}"));
-                assert!(old.token < new.token, "a lower token: {pair}");
+                let report = || {
+                    let warnings = processes.warnings([&old.member, &new.member]);
+                    format!("shard {shard}, from {old:?} to {new:?}\n{warnings}")
+                };
+                let Some(end) = old.end.filter(|end| *end <= new.begin) else {
+                    panic!("two holders: {}", report());
+                };
+                assert!(old.token < new.token, "a lower token: {}", report());
                 longest_gap = longest_gap.max(new.begin.since(end));
             }
         }

@@ -32,5 +32,5 @@ fn a_program_is_upgraded_one_process_at_a_time_and_back() {
             tenures.follow_until_spread(&processes, SHARDS);
         }
     }
-    println!("longest gap: {:?}", tenures.judge());
+    println!("longest gap: {:?}", tenures.judge(&processes));
 }

@@ -244,7 +244,9 @@ fn a_hardware_address_that_is_in_use_is_not_taken() {
     for host in HOSTS {
         cluster.wait_for(host, TIMEOUT, |s| s.problems().any(|trouble| trouble.contains(&said))).unwrap();
     }
-    assert_eq!(cluster.real_holders(vip(0)).unwrap().len(), 1, "it may have gone home meanwhile");
+    // It may be on its way home, and two hosts have it for a moment of that handover.
+    let holders = || cluster.real_holders(vip(0)).unwrap();
+    until("one host has the address", TIMEOUT, || format!("{:?}", holders()), || holders().len() == 1);
 }
 
 /// An address that fails the kernel's duplicate detection is on the interface, but does not answer.

@@ -245,8 +245,7 @@ fn a_hardware_address_that_is_in_use_is_not_taken() {
         cluster.wait_for(host, TIMEOUT, |s| s.problems().any(|trouble| trouble.contains(&said))).unwrap();
     }
     // It may be on its way home, and two hosts have it for a moment of that handover.
-    let holders = || cluster.real_holders(vip(0)).unwrap();
-    until("one host has the address", TIMEOUT, || format!("{:?}", holders()), || holders().len() == 1);
+    wait_held(cluster.lab(), vip(0), TIMEOUT, one).unwrap();
 }
 
 /// An address that fails the kernel's duplicate detection is on the interface, but does not answer.

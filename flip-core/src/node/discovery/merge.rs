@@ -54,17 +54,21 @@ impl Discovery {
             None => Encounter::Harmless,
         };
 
+        // A node that was paused or cut off may hear its voters before it hears of the set that they
+        // have chosen meanwhile. That looks like a split brain, until one of them sends that set.
+        let is_other_founding = voters.set().is_some_and(|set| set.founding != theirs.set.founding);
+        let may_only_be_behind = !is_other_founding && voters.is_split_brain(base, theirs.set);
+
         let is_certain = match encounter {
             Encounter::Harmless => false,
-            Encounter::Outdated => true,
-            Encounter::Prevails | Encounter::Yields => {
+            Encounter::Outdated if !may_only_be_behind => true,
+            Encounter::Outdated | Encounter::Prevails | Encounter::Yields => {
                 self.confirm_encounter(&mut base.cx, from, theirs.set, encounter)
             }
         };
 
         // Against another founding, this node raises its tokens without waiting for the
         // confirmation: the other cluster may yield, or be cut off again, before that.
-        let is_other_founding = voters.set().is_some_and(|set| set.founding != theirs.set.founding);
         if encounter == Encounter::Prevails && (is_certain || is_other_founding) {
             let is_new_rival = voters.note_rival(theirs.set);
             if is_new_rival {

@@ -78,6 +78,30 @@ fn of_two_clusters_with_one_name_one_goes_on_with_higher_tokens() {
     }
 }
 
+/// The seed decides whether the member first learns of the new set from a voter or by a greeting.
+#[test]
+fn a_member_that_slept_through_a_change_of_the_voters_reports_no_split_brain() {
+    for seed in 0..8 {
+        let options = MemberOptions::by_address(3);
+        let mut cluster = TestCluster::members(seed, &options);
+        let spare = cluster.add_member(&options);
+        cluster.wait_for_declaration(spare);
+        cluster.run(10 * SECOND);
+
+        cluster.freeze(0);
+        cluster.cut_off(&[0]);
+        cluster.run_until(|cluster| cluster.voters(1) == "bcd");
+        let newcomer = cluster.add_member(&options);
+        cluster.wait_for_declaration(newcomer);
+        cluster.run(3 * SECOND);
+
+        cluster.heal();
+        cluster.thaw(0);
+        cluster.run_until(is_united);
+        assert_eq!(cluster.alerts, [], "seed {seed}");
+    }
+}
+
 #[test]
 fn force_quorum_continues_without_a_lost_majority() {
     let (mut cluster, token) = three_members(None);

@@ -58,16 +58,7 @@ impl VoterAgreement {
         set: &VoterSet,
     ) {
         let is_same_founding = own.founding == set.founding;
-        let is_unrelated = own.founding.root != set.founding.root;
-        // This node's side can have granted leases only if it has a majority that is able to grant.
-        let may_have_holders = self.sees_majority(base) && base.leases.can_grant(base.cx.now);
-        // It is no split brain if each majority of the other set overlaps each majority of this
-        // node's set, because then no item can have had two holders (V4). That is so if the other
-        // set still needs a majority of this node's voters, as its `former` ones, or if it only
-        // fills in the disks of voters that were absent at the bootstrap.
-        let shares_quorum = set.former.as_ref() == Some(&own.voters) || own.only_gains_disks_in(&set.voters);
-        let is_successor = is_same_founding && shares_quorum;
-        let is_split_brain = is_unrelated || (may_have_holders && !is_successor);
+        let is_split_brain = self.is_split_brain(base, set);
 
         if is_split_brain {
             base.cx.emit(Alert::SplitBrain { other: from, prevails: false });
@@ -99,6 +90,22 @@ impl VoterAgreement {
             // sets that the others never had, and must not count as the same voter.
             self.replace_disk(base);
         }
+    }
+
+    /// Returns whether this node's side and the side with `set` may have held the same items.
+    pub(crate) fn is_split_brain(&self, base: &LowerLayers, set: &VoterSet) -> bool {
+        let Some(own) = self.set() else { return false };
+        let is_unrelated = own.founding.root != set.founding.root;
+        // This node's side can have granted leases only if it has a majority that is able to grant.
+        let may_have_holders = self.sees_majority(base) && base.leases.can_grant(base.cx.now);
+
+        // It is no split brain if each majority of the other set overlaps each majority of this
+        // node's set, because then no item can have had two holders (V4). That is so if the other
+        // set still needs a majority of this node's voters, as its `former` ones, or if it only
+        // fills in the disks of voters that were absent at the bootstrap.
+        let shares_quorum = set.former.as_ref() == Some(&own.voters) || own.only_gains_disks_in(&set.voters);
+        let is_successor = own.founding == set.founding && shares_quorum;
+        is_unrelated || (may_have_holders && !is_successor)
     }
 
     /// Handles a member's word that the side with this set has lost a split brain.

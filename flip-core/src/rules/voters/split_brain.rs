@@ -21,8 +21,8 @@ pub(crate) enum Encounter {
     /// The stranger has the same set, or one that can do no harm.
     Harmless,
     /// This member's set is out of date: the stranger's set has followed or replaced it. The caller
-    /// adopts that set at once, whereas it acts on `Yields` only after that result has lasted for a
-    /// while.
+    /// adopts that set at once. But if that would end a split brain within one founding, it waits
+    /// until the result has lasted for a while, as it does for `Yields`.
     Outdated,
     /// Both clusters may have granted leases, and the stranger's cluster has to yield.
     Prevails,

@@ -35,6 +35,11 @@ impl Foundings {
 
 impl Orchestrator {
     pub(super) fn check_alert(&mut self, at: usize, alert: &Alert) {
+        let has_split = self.foundings.known.len() > 1 || self.judge.has_had_copy;
+        if matches!(alert, Alert::SplitBrain { .. }) && !has_split {
+            self.fleet.fail("false alarm", format!("{} has logged a split brain", self.name(at)));
+        }
+
         let Alert::Recovered { cause, missing } = alert else { return };
         let (outage, excuse) = match cause {
             RecoveryCause::Forced => (

@@ -94,10 +94,12 @@ impl Discovery {
     ) -> bool {
         self.keep_greeting(cx, from);
 
-        let founding = theirs.founding.id;
-        self.encounters.retain(|(other, outcome), _| *other != founding || *outcome == encounter);
+        // Each of their sets has its own period. A member of this cluster is behind for a moment at
+        // each change of the voters, and two such moments do not make a second cluster.
+        let set = theirs.id();
+        self.encounters.retain(|(other, outcome), _| other.founding != set.founding || *outcome == encounter);
         let period =
-            self.encounters.entry((founding, encounter)).or_insert(Period { first: cx.now, last: cx.now });
+            self.encounters.entry((set, encounter)).or_insert(Period { first: cx.now, last: cx.now });
         period.last = cx.now;
         cx.now.since(period.first) >= CONFIRMATION_PERIOD
     }

@@ -36,7 +36,7 @@ use self::outage::Reply;
 use crate::base::limits;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::base::voter_set::VoterSet;
+use crate::base::voter_set::{SetId, VoterSet};
 use crate::interface::ChangeOptions;
 use crate::interface::NodeOutput;
 use crate::io::Command;
@@ -79,8 +79,8 @@ pub(crate) struct Discovery {
     /// Addresses at which another cluster may be, and until when each is greeted.
     suspected_clusters: SortedMap<SocketAddr, Time>,
     /// The comparisons with other clusters that wait for their confirmation (see `merge`), by the
-    /// other cluster's id and the outcome.
-    encounters: SortedMap<(u64, Encounter), Period>,
+    /// other cluster's set and the outcome.
+    encounters: SortedMap<(SetId, Encounter), Period>,
     /// The bytes that unknown senders have sent since one of them was last greeted. They pay for
     /// the next greeting (see `on_unknown_sender`).
     unknown_sender_credit: usize,

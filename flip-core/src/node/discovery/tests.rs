@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::interface::{Alert, NodeInput, RecoveryCause};
+use crate::rules::voters::split_brain::Side;
 use crate::testing::cluster::{MemberOptions, SECOND, TestCluster};
 
 const RECOVER_AFTER: Duration = Duration::from_secs(10);
@@ -100,6 +101,29 @@ fn a_member_that_slept_through_a_change_of_the_voters_reports_no_split_brain() {
         cluster.run_until(is_united);
         assert_eq!(cluster.alerts, [], "seed {seed}");
     }
+}
+
+#[test]
+fn an_older_set_is_a_second_cluster_only_if_it_lasts() {
+    let (mut cluster, token) = three_members(None);
+    let mut older = cluster.voter_set(0).expect("a set").clone();
+    older.voters.pop();
+    let other = cluster.addr(1);
+
+    let own_number = older.number;
+    let mut show_set = |cluster: &mut TestCluster, steps_behind: u64| {
+        older.number = own_number - steps_behind;
+        let theirs = Side { set: &older, has_majority: true };
+        cluster[0].parts.with_discovery(|discovery, parts| discovery.compare_clusters(parts, other, theirs));
+        cluster.run(SECOND);
+    };
+
+    show_set(&mut cluster, 2);
+    show_set(&mut cluster, 1);
+    assert_eq!((highest_token(&cluster), &cluster.alerts[..]), (token, &[][..]));
+
+    show_set(&mut cluster, 1);
+    assert_eq!(cluster.alerts, [(0, Alert::SplitBrain { other, prevails: true })]);
 }
 
 #[test]

@@ -69,7 +69,7 @@ impl NodeParts {
 
     /// Runs a function of the discovery. Returns none in a node that looks for no other clusters:
     /// it takes no part in the agreement, or is a site of a federation, which an operator links.
-    pub(super) fn with_discovery<T>(
+    pub(in crate::node) fn with_discovery<T>(
         &mut self,
         run: impl FnOnce(&mut Discovery, &mut ClusterParts<'_>) -> T,
     ) -> Option<T> {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::base::event::Event;
 use crate::interface::{Alert, NodeInput, RecoveryCause};
 use crate::rules::voters::split_brain::Side;
 use crate::testing::cluster::{MemberOptions, SECOND, TestCluster};
@@ -54,6 +55,25 @@ fn a_forgotten_member_returns() {
     assert_eq!(cluster.voter_set(2).map(|set| set.founding), Some(founding));
     assert!(cluster.effects.overlaps.is_empty(), "{:?}", cluster.effects.overlaps);
     assert_eq!(cluster.stops, []);
+}
+
+#[test]
+fn a_forgotten_member_that_leaves_is_no_second_cluster() {
+    let mut options = MemberOptions::by_address(3);
+    options.timing.forget_after = 10 * SECOND;
+    let mut cluster = TestCluster::members(1, &options);
+    cluster.cut_off(&[2]);
+    let spare = cluster.add_member(&options);
+    cluster.wait_for_declaration(spare);
+    cluster.run_until(|cluster| [0, 1, spare].iter().all(|at| cluster.servers(*at) == ["a", "b", "d"]));
+    let token = highest_token(&cluster);
+    cluster.alerts.clear();
+    cluster.events.clear();
+
+    cluster.heal();
+    cluster.stop(2);
+    assert!(!cluster.events.contains(&(2, Event::QuorumSeen)), "{:?}", cluster.events);
+    assert_eq!((highest_token(&cluster), &cluster.alerts[..]), (token, &[][..]));
 }
 
 #[test]
@@ -144,6 +164,22 @@ fn force_quorum_continues_without_a_lost_majority() {
     assert_eq!(recoveries(&cluster), [(0, RecoveryCause::Forced)]);
     assert!(cluster.voter_set(0).is_some_and(|set| set.founding.replaces(&before)));
     assert!(highest_token(&cluster) > token);
+}
+
+#[test]
+fn force_quorum_continues_without_the_former_voters_of_an_unfinished_change() {
+    let (mut cluster, _) = three_members(None);
+    let newcomers = [(); 2].map(|()| cluster.add_member(&MemberOptions::by_dns(3)));
+    cluster.run_until(|cluster| {
+        [0].iter().chain(&newcomers).all(|at| cluster.is_running(*at) && cluster.voters(*at) == "abcde")
+    });
+    (1..3).for_each(|at| cluster.power_off(at));
+    cluster.list_in_dns(&[0, 3, 4]);
+    cluster.run(15 * SECOND);
+    assert_eq!((cluster.settled_set(), cluster.holders()), (None, vec![]));
+
+    cluster.force_quorum(0).expect("no member has a quorum");
+    cluster.run_until(|cluster| cluster.holders().len() == 1);
 }
 
 #[test]

@@ -20,9 +20,12 @@ use crate::node::items::base::LowerLayers;
 use crate::wire::voters::VoterStatus;
 
 impl VoterAgreement {
-    /// Returns whether this node sees a majority of its voters.
+    /// Returns whether this node sees a majority of its voters, and does not miss the former ones.
     pub(crate) fn sees_majority(&self, base: &LowerLayers) -> bool {
-        self.set().is_some_and(|set| is_majority(&set.voters, |name| self.live_disk(base, name)))
+        self.set().is_some_and(|set| {
+            is_majority(&set.voters, |name| self.live_disk(base, name))
+                && set.former.iter().all(|former| self.may_have_quorum(base, former))
+        })
     }
 
     /// Returns whether the voters that answer now are a quorum.

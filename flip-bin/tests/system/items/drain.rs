@@ -52,10 +52,15 @@ fn a_drain_crosses_a_partial_partition_and_a_move_names_its_wait() {
     flip.args(["move", item, "h1", "--id", "h0", "--state-dir"]).arg(state).stderr(Stdio::piped());
     let mut moving = flip.spawn().unwrap();
     let mut said = BufReader::new(moving.stderr.take().unwrap()).lines().map(Result::unwrap);
-    let waits = said.find(|line| line.contains(" waits: ")).expect("a reason");
     let path = "h1 does not answer h0, although h2 still reaches that server: \
         check the network path between h0 and h1";
-    assert!(waits.contains(path), "{waits}");
+    // Another reason may come first: after a stall, h0 has to find out again that h1 is silent.
+    let mut earlier = Vec::new();
+    let names_path = said.any(|line| {
+        earlier.push(line.clone());
+        line.contains(" waits: ") && line.contains(path)
+    });
+    assert!(names_path, "{earlier:#?}");
     cluster.lab().heal().unwrap();
     assert!(moving.wait().unwrap().success(), "{:?}", said.collect::<Vec<_>>());
     cluster.flip(0, &["move", item, "h0"]).ok();

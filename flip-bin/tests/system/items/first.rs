@@ -192,8 +192,9 @@ fn what_an_address_needs_starts_before_it_and_stops_after_it() {
 #[test]
 #[ignore = "system"]
 fn a_command_that_fails_or_hangs_sends_everything_to_another_server() {
-    // On a busy machine, a command that fails may need more than a second to do so.
-    for (fault, timeout) in [("broken", 20_000), ("hangs", 1_000)] {
+    // The commands of an attempt share its timeout. On a busy machine, they may need more than a
+    // second to get to the fault.
+    for (fault, timeout) in [("broken", 20_000), ("hangs", 3_000)] {
         let servers = Servers::start(timeout);
         let here = servers.settle(|_| true);
         let next = (here + 1) % 3;
@@ -209,7 +210,7 @@ fn a_command_that_fails_or_hangs_sends_everything_to_another_server() {
         assert_eq!(servers.lines(), expected, "{}", servers.logs());
         let why = servers.flip(next, &["why", "db"]);
         let why = why.stdout;
-        let said = if fault == "broken" { "exited with code 1" } else { "timed out after 1s" };
+        let said = if fault == "broken" { "exited with code 1" } else { "timed out after 3s" };
         assert!(why.contains(said), "{why}");
     }
 }

@@ -64,3 +64,16 @@ fn a_server_leaves_for_good_without_forget_after() {
     assert!(local.wait(0).unwrap().success(), "{}", local.log(0));
     until(&local, 3, |status| has_only(status, "bcd") && voters(status) == "bcd");
 }
+
+#[test]
+#[ignore = "system"]
+fn a_server_that_stops_without_a_quorum_reports_none() {
+    let mut local = founders_with(&[]);
+    (1..3).for_each(|n| local.kill(n).unwrap());
+    until(&local, 0, |status| !status.has_quorum);
+    stop(&mut local, &[0]);
+
+    let log = local.log(0);
+    let (before, after) = log.rsplit_once("shutting down").expect(&log);
+    assert!(before.contains("sees a quorum") && !after.contains("sees a quorum"), "{log}");
+}

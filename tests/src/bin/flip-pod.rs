@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use flip::{Cluster, Lease, Profile};
 
+const PODS: usize = 3;
+
 /// Prints the end of a handler, also if its future is dropped.
 struct Leading;
 
@@ -32,6 +34,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .recover_after(Duration::from_secs(2))
         .join()
         .await?;
+
+    // Two pods are enough for a lease, but the test cuts one of them off as soon as there is a leader.
+    let mut changes = cluster.changes();
+    while cluster.members().len() < PODS {
+        changes.next().await;
+    }
 
     let _leader = cluster.singleton("leader", lead).await?;
     std::future::pending().await

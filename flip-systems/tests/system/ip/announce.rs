@@ -44,8 +44,10 @@ fn my_mac() -> Mac {
 async fn seen(wire: &mut Wire, wanted: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut missing: Vec<_> = wanted.to_vec();
     let mut others = Vec::new();
+    // One deadline for all, or other frames that keep coming would hide which one is missing.
+    let deadline = TokioInstant::now() + 3 * LONG;
     while !missing.is_empty() {
-        let Ok((_, frame)) = timeout(LONG, wire.next()).await else {
+        let Ok((_, frame)) = timeout_at(deadline, wire.next()).await else {
             panic!("never seen: {missing:02x?}, but {others:02x?}");
         };
         match missing.iter().position(|wanted| *wanted == frame) {

@@ -42,7 +42,9 @@ impl Leaders {
     fn follow_until(&mut self, processes: &Processes, what: &str, is_reached: impl Fn(&Self) -> bool) {
         let deadline = Instant::now() + TIMEOUT;
         while !is_reached(self) {
-            let line = processes.next_line(deadline).unwrap_or_else(|| panic!("{what}: {self:?}"));
+            let Some(line) = processes.next_line(deadline) else {
+                panic!("{what}: {self:?}\n{}", processes.warnings(processes.running.keys()));
+            };
             if let Ok(token) = line.text.parse() {
                 self.tokens.insert(line.name, token);
                 self.highest = self.highest.max(token);

@@ -63,7 +63,7 @@ impl Discovery {
             Encounter::Harmless => false,
             Encounter::Outdated if !may_only_be_behind => true,
             Encounter::Outdated | Encounter::Prevails | Encounter::Yields => {
-                self.confirm_encounter(&mut base.cx, from, theirs.set, encounter)
+                self.confirm_encounter(&mut base.cx, from, voters.set(), theirs.set, encounter)
             }
         };
 
@@ -89,17 +89,18 @@ impl Discovery {
         &mut self,
         cx: &mut Ctx,
         from: SocketAddr,
+        own: Option<&VoterSet>,
         theirs: &VoterSet,
         encounter: Encounter,
     ) -> bool {
         self.keep_greeting(cx, from);
 
-        // Each of their sets has its own period. A member of this cluster is behind for a moment at
+        // Each pair of sets has its own period. Two members of one cluster differ for a moment at
         // each change of the voters, and two such moments do not make a second cluster.
-        let set = theirs.id();
-        self.encounters.retain(|(other, outcome), _| other.founding != set.founding || *outcome == encounter);
-        let period =
-            self.encounters.entry((set, encounter)).or_insert(Period { first: cx.now, last: cx.now });
+        let key = (own.map(VoterSet::id), theirs.id(), encounter);
+        self.encounters
+            .retain(|(_, other, outcome), _| other.founding != theirs.founding.id || *outcome == encounter);
+        let period = self.encounters.entry(key).or_insert(Period { first: cx.now, last: cx.now });
         period.last = cx.now;
         cx.now.since(period.first) >= CONFIRMATION_PERIOD
     }

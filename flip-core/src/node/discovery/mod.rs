@@ -78,9 +78,9 @@ pub(crate) struct Discovery {
     pending: SortedMap<u64, PendingGreeting>,
     /// Addresses at which another cluster may be, and until when each is greeted.
     suspected_clusters: SortedMap<SocketAddr, Time>,
-    /// The comparisons with other clusters that wait for their confirmation (see `merge`), by the
-    /// other cluster's set and the outcome.
-    encounters: SortedMap<(SetId, Encounter), Period>,
+    /// The comparisons with other clusters that wait for their confirmation (see `merge`), by this
+    /// node's set, the other cluster's set and the outcome.
+    encounters: SortedMap<(Option<SetId>, SetId, Encounter), Period>,
     /// The bytes that unknown senders have sent since one of them was last greeted. They pay for
     /// the next greeting (see `on_unknown_sender`).
     unknown_sender_credit: usize,

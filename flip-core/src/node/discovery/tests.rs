@@ -127,7 +127,7 @@ fn a_member_that_slept_through_a_change_of_the_voters_reports_no_split_brain() {
 fn an_older_set_is_a_second_cluster_only_if_it_lasts() {
     let (mut cluster, token) = three_members(None);
     let mut older = cluster.voter_set(0).expect("a set").clone();
-    older.voters.pop();
+    older.voters.truncate(1);
     let other = cluster.addr(1);
 
     let own_number = older.number;
@@ -141,6 +141,12 @@ fn an_older_set_is_a_second_cluster_only_if_it_lasts() {
     show_set(&mut cluster, 2);
     show_set(&mut cluster, 1);
     assert_eq!((highest_token(&cluster), &cluster.alerts[..]), (token, &[][..]));
+
+    // A change of this side's set begins the period anew too.
+    cluster.feed(2, NodeInput::Leave);
+    cluster.run_until(|cluster| cluster.voter_set(0).is_some_and(|set| set.number > own_number));
+    show_set(&mut cluster, 1);
+    assert_eq!(cluster.alerts, []);
 
     show_set(&mut cluster, 1);
     assert_eq!(cluster.alerts, [(0, Alert::SplitBrain { other, prevails: true })]);

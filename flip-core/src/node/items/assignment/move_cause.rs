@@ -198,11 +198,11 @@ impl Items {
 
     /// Returns whether a server has given an item up, or is stopping it for that reason.
     fn is_given_up(&self, base: &LowerLayers, at: ItemRef, server: usize) -> bool {
+        let fault = || self.fitness.fault_on(base, &self.table, server, at);
         match self.table.state_on(base, server, at) {
-            ItemState::Failing => true,
-            ItemState::Releasing => {
-                self.fitness.fault_on(base, &self.table, server, at) == Some(FaultKind::Missing)
-            }
+            // A link fault makes an item `Failing` too, and its end may be published first.
+            ItemState::Failing => fault() != Some(FaultKind::Returning),
+            ItemState::Releasing => fault() == Some(FaultKind::Missing),
             _ => false,
         }
     }

@@ -73,6 +73,12 @@ impl Ctx {
         }
     }
 
+    /// Returns whether a server runs, although none of its datagrams counts.
+    pub(crate) fn runs_unaccepted(&self, server: usize, now: Time) -> bool {
+        self.channel.refused.has_recent_from(server, now)
+            || self.channel.sessions.withholds_proof(server, now)
+    }
+
     /// Reports that two daemons use the id of a server, unless that was done recently.
     pub(crate) fn report_duplicate(&mut self, server: usize, from: SocketAddr) {
         let reported_at = &mut self.channel.refused.duplicate_reported_at;

@@ -311,6 +311,14 @@ impl Sessions {
         self.get(server).is_some_and(|peer| peer.live.is_some())
     }
 
+    /// Returns whether a server has recently challenged this node, and has not gone on to prove its
+    /// own session. Such a server runs, but does not accept this node.
+    pub(crate) fn withholds_proof(&self, server: usize, now: Time) -> bool {
+        let answered_at = self.get(server).and_then(|peer| peer.last_proof_sent);
+        answered_at > self.last_heard(server)
+            && answered_at.is_some_and(|at| now.since(at) <= limits::CHALLENGE_TTL)
+    }
+
     /// Returns when the live session of a server was last heard.
     pub(crate) fn last_heard(&self, server: usize) -> Option<Time> {
         self.get(server)?.live.as_ref().map(|live| live.last_heard)
@@ -382,6 +390,15 @@ mod tests {
     }
 
     const AT: Time = Time::from_millis(1_000);
+
+    #[test]
+    fn a_challenge_that_crosses_this_nodes_own_is_answered() {
+        let mut sessions = Sessions::default();
+        let mut may_send = |has_proof| sessions.pass_challenge_rate_limit(1, has_proof, AT);
+
+        assert!(may_send(false) && may_send(true));
+        assert!(!may_send(false) && !may_send(true));
+    }
 
     fn live(sessions: &mut Sessions, session: u64, now: Time) -> ProofOutcome {
         let challenge = sessions.challenge(1, session ^ 0xABCD, now);

@@ -109,7 +109,8 @@ pub fn run_admin(case: &AdminCase, with_timeline: bool) -> (AdminOutcome, BTreeS
         machines.pass_time(*pause);
     }
 
-    let mut admin = SimAdmin { machines, wanted, outcome: AdminOutcome { story, ..AdminOutcome::default() } };
+    let outcome = AdminOutcome { story, ..AdminOutcome::default() };
+    let mut admin = SimAdmin { machines, wanted, given_up: Vec::new(), outcome };
     admin.note_removed();
     admin.forget_lost();
     admin.repair();
@@ -123,6 +124,8 @@ pub fn run_admin(case: &AdminCase, with_timeline: bool) -> (AdminOutcome, BTreeS
 struct SimAdmin {
     machines: AdminCluster,
     wanted: AdminGoal,
+    /// The items whose last change no living machine knew, each with whether it was wanted.
+    given_up: Vec<(String, bool)>,
     outcome: AdminOutcome,
 }
 
@@ -163,9 +166,24 @@ impl SimAdmin {
             if is_wanted && !any {
                 self.wanted.items.retain(|item| *item != name);
                 self.outcome.lost.push(format!("item {name}"));
+                self.given_up.push((name, true));
             } else if !is_wanted && all && !catalogs.is_empty() {
                 self.wanted.items.push(name.clone());
                 self.outcome.lost.push(format!("the removal of {name}"));
+                self.given_up.push((name, false));
+            }
+        }
+    }
+
+    /// Expects a lost change again once it is back: a removed server that still ran has had it.
+    fn note_recovered(&mut self) {
+        let living = self.living();
+        for (name, was_wanted) in &self.given_up {
+            let key = CatalogKey::Item("job".into(), name.clone());
+            let mut catalogs = living.iter().filter_map(|at| self.machines.node(*at)?.catalog());
+            if catalogs.any(|catalog| catalog.value(&key).is_some() == *was_wanted) {
+                self.wanted.items.retain(|item| item != name);
+                self.wanted.items.extend(was_wanted.then(|| name.clone()));
             }
         }
     }
@@ -207,6 +225,7 @@ impl SimAdmin {
             // The service manager starts a daemon again.
             self.living().into_iter().for_each(|at| self.machines.fleet.start(at));
             self.machines.pass_time(POLL_INTERVAL);
+            self.note_recovered();
             match self.wrong() {
                 None if well => return None,
                 None => well = true,

@@ -84,3 +84,20 @@ fn a_server_that_was_added_again_and_reaches_nobody_says_what_to_do() {
         assert!(outcome.violations.is_empty() && story.contains(step), "{story}");
     }
 }
+
+/// An item was added while c was removed, and then b was removed. Only b can pass the item on.
+#[test]
+fn a_change_that_only_a_removed_server_has_kept_counts() {
+    let outcome = AdminCase::draw(1_829_157_908).run();
+    assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
+}
+
+/// A snapshot makes a forget the move of b, and without c it cannot follow b to its new address.
+#[test]
+fn no_hint_suggests_to_remove_a_server_that_refuses_this_one() {
+    let outcome = AdminCase::draw(1_829_167_661).run();
+
+    let story = outcome.story.join("\n");
+    assert!(outcome.violations.is_empty(), "{:?}\n{story}", outcome.violations);
+    assert!(story.contains("run `flip server set b ip=10.0.0.58`"), "{story}");
+}

@@ -26,6 +26,7 @@ impl Observer<'_> {
         let LowerLayers { cx, members, .. } = self.base;
         let mut hints = Vec::new();
         hints.extend(self.no_quorum_hint());
+        hints.extend(self.refused_by_peer_hints(now));
         hints.extend(members.transport_hints(cx).map(OperatorHint::new));
         hints.extend(members.loss_hints(cx));
         hints.extend(self.round_trip_hints(now));
@@ -40,6 +41,24 @@ impl Observer<'_> {
             "this server was recently paused or overloaded, and missed responses from other servers";
         let act = "if this recurs, give flip more CPU time, or reduce the load on this host";
         vec![OperatorHint::new(problem).act(act)]
+    }
+
+    /// Returns a hint for each server that does not accept this one. Only that server knows why.
+    fn refused_by_peer_hints(&self, now: Time) -> impl Iterator<Item = OperatorHint> {
+        let LowerLayers { cx, members, .. } = self.base;
+        let is_refusing = move |server: &usize| {
+            // An ordinary handshake looks the same for a moment.
+            let heard_at = cx.channel.sessions.last_heard(*server).unwrap_or(cx.started);
+            now.since(heard_at) >= MISSING_SERVER_HINT_DELAY
+                && !members.is_up_and_responsive(*server)
+                && cx.channel.sessions.withholds_proof(*server, now)
+        };
+
+        cx.others().filter(is_refusing).map(|server| {
+            let id = &cx.config.servers[server].id;
+            OperatorHint::new(format!("{id} runs, but does not accept this server"))
+                .act(format!("run `flip status` on {id} to see why"))
+        })
     }
 
     /// Returns a hint for each other server that is up, but has reported that it lacks a quorum.
@@ -178,11 +197,10 @@ impl Observer<'_> {
             Liveness::Up | Liveness::Left => return false,
         };
 
-        // A server runs if its datagrams are refused, or if it accepts streams. Both have hints of
-        // their own.
+        // A server that runs has a hint of its own, also if it only accepts streams.
         !cx.config.servers[server].retired
             && now.since(since) >= MISSING_SERVER_HINT_DELAY
-            && !cx.channel.refused.has_recent_from(server, now)
+            && !cx.runs_unaccepted(server, now)
             && !members.accepts_only_streams(cx, server)
     }
 

@@ -117,8 +117,8 @@ pub(crate) struct Membership {
     stall_backoff: StallBackoff,
     pub(crate) has_quorum: bool,
     pub(crate) ever_had_quorum: bool,
-    /// When this node first challenged another server, which shows that one is running.
-    pub(crate) first_heard_at: Option<Time>,
+    /// Until when the first handshakes of this node may go on; none before the first one.
+    handshakes_until: Option<Time>,
     /// When this node first saw a quorum.
     pub(crate) first_quorum_at: Option<Time>,
     /// The earliest time since which another server is known to count this node as up.
@@ -159,7 +159,7 @@ impl Membership {
             stall_backoff: StallBackoff::default(),
             has_quorum: false,
             ever_had_quorum: false,
-            first_heard_at: None,
+            handshakes_until: None,
             first_quorum_at: None,
             seen_up_since: None,
             quorum_since: None,
@@ -196,7 +196,7 @@ impl Membership {
             stall_backoff: _,
             has_quorum: _,
             ever_had_quorum: _,
-            first_heard_at: _,
+            handshakes_until: _,
             first_quorum_at: _,
             seen_up_since: _,
             quorum_since: _,

@@ -47,16 +47,25 @@ impl Membership {
         if needs_another_round {
             cx.timers.set(NodeTimer::NeverSeen, cx.now + cx.config.timing.window());
         }
-        if let Some(end) = self.handshakes_end(cx, cx.now) {
+        if let Some(end) = self.handshakes_end(cx.now) {
             cx.timers.set_earlier(NodeTimer::NeverSeen, end);
         }
     }
 
+    /// Records a datagram of a session that has yet to prove itself. Behind a slow link, the first
+    /// handshakes begin late, and those of a second daemon take two rounds of greetings.
+    pub(crate) fn note_handshake(&mut self, cx: &Ctx) {
+        let grace = cx.startup_grace();
+        if cx.now < self.handshakes_until.unwrap_or(cx.started + grace) {
+            // Replayed datagrams must not prolong the wait without end.
+            self.handshakes_until = Some((cx.now + grace).min(cx.started + 3 * grace));
+        }
+    }
+
     /// Returns until when the first handshakes of this node may still bring it a quorum, or the
-    /// news that it is a second daemon. Behind a slow link, they begin late.
-    pub(crate) fn handshakes_end(&self, cx: &Ctx, now: Time) -> Option<Time> {
-        let began = self.first_heard_at.filter(|at| at.since(cx.started) < cx.startup_grace())?;
-        Some(began + cx.startup_grace()).filter(|end| now < *end && !self.ever_had_quorum)
+    /// news that it is a second daemon.
+    pub(crate) fn handshakes_end(&self, now: Time) -> Option<Time> {
+        self.handshakes_until.filter(|end| now < *end && !self.ever_had_quorum)
     }
 
     /// Returns whether a server was never seen, has no case yet, and is for this node to examine.

@@ -171,7 +171,7 @@ impl NodeParts {
     fn challenge_session(&mut self, from: SocketAddr, packet: &OpenedPacket, hello: Option<Hello>) {
         let LowerLayers { cx, members, .. } = &mut self.base;
         let server = packet.header.server;
-        members.first_heard_at.get_or_insert(cx.now);
+        members.note_handshake(cx);
 
         let may_have_moved = members.may_have_moved(cx, server, from);
         let follow_up = cx.challenge_sender(from, &packet.header, packet.status, hello, may_have_moved);

@@ -70,7 +70,7 @@ impl Items {
     pub(crate) fn may_take_without_quorum(&self, base: &LowerLayers, at: ItemRef, now: Time) -> bool {
         let LowerLayers { cx, members, .. } = base;
         members.is_discovery_done(cx, now)
-            && members.handshakes_end(cx, now).is_none()
+            && members.handshakes_end(now).is_none()
             && cx.isolation_policy(at) == IsolationPolicy::Take
     }
 }

@@ -319,8 +319,13 @@ impl NodeParts {
 
     /// Makes a node with a catalog take part in the agreement on the voters.
     pub(super) fn restore_voter_state(&mut self, stored: &StoredVoterState) {
-        if self.replica.catalog().is_some() {
-            self.voters = Some(VoterAgreement::new(&mut self.base, stored));
+        if self.replica.catalog().is_none() {
+            return;
+        }
+
+        let voters = self.voters.insert(VoterAgreement::new(&mut self.base, stored));
+        if voters.set().is_some() {
+            self.discovery.note_restart(self.base.cx.now);
         }
     }
 }

@@ -17,7 +17,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::{ClusterParts, Discovery, Period, REJOIN_DELAY};
+use super::{ClusterParts, Discovery, Period};
 use crate::base::voter_set::VoterSet;
 use crate::interface::Alert;
 use crate::node::channel::ctx::Ctx;
@@ -54,8 +54,8 @@ impl Discovery {
             None => Encounter::Harmless,
         };
 
-        // A node that was paused or cut off may hear its voters before it hears of the set that they
-        // have chosen meanwhile. That looks like a split brain, until one of them sends that set.
+        // A node that was paused or cut off may hear its voters before it hears of the set that
+        // they have chosen meanwhile. That looks like a split brain, until one of them sends it.
         let is_other_founding = voters.set().is_some_and(|set| set.founding != theirs.set.founding);
         let may_only_be_behind = !is_other_founding && voters.is_split_brain(base, theirs.set);
 
@@ -108,7 +108,7 @@ impl Discovery {
     /// Asks a member of the same founding to let this server in again, if it needs the catalog or
     /// was forgotten.
     pub(super) fn rejoin_if_needed(
-        &self,
+        &mut self,
         parts: &mut ClusterParts<'_>,
         from: SocketAddr,
         member: &MemberSummary,
@@ -118,6 +118,16 @@ impl Discovery {
         if own.founding != theirs.founding {
             return;
         }
+
+        // The same voters cannot serve two sides that do not know each other, unless a voter has a
+        // copy (X8). After a rejoin, members hear both processes, and one of the two stops. The
+        // side with the older set begins, because members that cross would only swap sides.
+        let is_unknown_there = member.has_majority && !member.knows_sender;
+        let is_other_side = is_unknown_there
+            && own.voters == theirs.voters
+            && own.number <= theirs.number
+            && voters.sees_majority(base)
+            && self.confirm_encounter(&mut base.cx, from, Some(own), theirs, Encounter::Harmless);
 
         // A node that has just yielded hears none of its new voters yet, so the rest of its old
         // cluster could win it back. It therefore relies on the member's majority for a while, but
@@ -132,9 +142,9 @@ impl Discovery {
         let needs_catalog = replica.has_yielded() && (member.has_majority || member.knows_sender);
         // A server that has just joined is also unknown to some members. So without a proof, this
         // server believes in its removal only after it has heard no majority for a while.
-        let is_credible = base.members.prover_of_removal(&base.cx).is_some()
-            || self.majority_heard_at + REJOIN_DELAY <= base.cx.now;
-        let is_forgotten = member.has_majority && !member.knows_sender && is_credible;
+        let is_credible =
+            base.members.prover_of_removal(&base.cx).is_some() || self.believes_removal_from <= base.cx.now;
+        let is_forgotten = is_other_side || (is_unknown_there && is_credible);
         if needs_catalog || (is_forgotten && replica.may_rejoin(&base.cx)) {
             replica.rejoin(&mut base.cx, from);
         }

@@ -85,8 +85,8 @@ pub(crate) struct Discovery {
     /// the next greeting (see `on_unknown_sender`).
     unknown_sender_credit: usize,
     unknown_sender_greeted_at: Option<Time>,
-    /// When this node last heard a majority of its voters, or started.
-    majority_heard_at: Time,
+    /// From when this node believes a reply which says that it was removed ([`REJOIN_DELAY`]).
+    believes_removal_from: Time,
     gate: Gate,
 }
 
@@ -114,9 +114,15 @@ impl Discovery {
             encounters: SortedMap::new(),
             unknown_sender_credit: 0,
             unknown_sender_greeted_at: None,
-            majority_heard_at: now,
+            believes_removal_from: now + REJOIN_DELAY,
             gate: Gate::default(),
         }
+    }
+
+    /// Skips [`REJOIN_DELAY`] at the start of a member that has not just joined. The voters may be
+    /// stopping, and can hand their votes only to a server that they know.
+    pub(crate) const fn note_restart(&mut self, now: Time) {
+        self.believes_removal_from = now;
     }
 
     /// Sends a round of greetings if one is due.
@@ -132,7 +138,7 @@ impl Discovery {
 
         let has_majority = parts.voters.sees_majority(parts.base);
         if has_majority {
-            self.majority_heard_at = now;
+            self.believes_removal_from = now + REJOIN_DELAY;
         }
         if self.next_round <= now {
             self.next_round = now + ROUND_INTERVAL;
@@ -204,7 +210,7 @@ impl Discovery {
 
         // A voter's reply shows whether this node has to rejoin: because it has yielded, or because
         // the others have removed it, which would explain why it hears no majority.
-        let may_need_rejoin = parts.replica.has_yielded() || self.majority_heard_at + REJOIN_DELAY <= cx.now;
+        let may_need_rejoin = parts.replica.has_yielded() || self.believes_removal_from <= cx.now;
         if may_need_rejoin && let Some(voter) = cx.other_voters().choose(&mut self.rng) {
             addresses.push(cx.addr_of(voter));
         }

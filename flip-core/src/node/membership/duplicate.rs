@@ -45,17 +45,19 @@ struct DuplicateReport {
 
 struct Contest {
     since: Time,
-    /// The step that the winner has yet to take.
-    next_step: Option<WinnerStep>,
+    /// The step that this process has yet to take.
+    next_step: Option<ContestStep>,
 }
 
-/// A step of the process that stays. The other one has granted leases under the same name.
+/// A step of a process in a contest. The other one has granted leases under the same name.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum WinnerStep {
-    /// It has learned of the other process.
-    Begin,
-    /// The other process has had the time to stop.
-    End,
+pub(crate) enum ContestStep {
+    /// It has learned of the other process, and will yield to it.
+    Losing,
+    /// It has learned of the other process, and stays.
+    Winning,
+    /// It stays, and the other process has had the time to stop.
+    Won,
 }
 
 impl Duplicates {
@@ -136,7 +138,7 @@ impl Membership {
             Ordering::Greater => false,
         };
 
-        let next_step = wins.then_some(WinnerStep::Begin);
+        let next_step = Some(if wins { ContestStep::Winning } else { ContestStep::Losing });
         let since = self.duplicates.contest.get_or_insert(Contest { since: cx.now, next_step }).since;
         if !wins && cx.now.since(since) >= CONTEST_PERIOD && self.is_accepted_since(since) {
             self.yield_to(cx, report.other);
@@ -144,12 +146,12 @@ impl Membership {
     }
 
     /// Returns each step once, when it is due.
-    pub(crate) fn take_winner_step(&mut self, now: Time) -> Option<WinnerStep> {
+    pub(crate) fn take_contest_step(&mut self, now: Time) -> Option<ContestStep> {
         let contest = self.duplicates.contest.as_mut()?;
         match contest.next_step? {
-            WinnerStep::Begin => contest.next_step.replace(WinnerStep::End),
-            WinnerStep::End if now.since(contest.since) >= 2 * CONTEST_PERIOD => contest.next_step.take(),
-            WinnerStep::End => None,
+            ContestStep::Winning => contest.next_step.replace(ContestStep::Won),
+            ContestStep::Won if now.since(contest.since) < 2 * CONTEST_PERIOD => None,
+            ContestStep::Won | ContestStep::Losing => contest.next_step.take(),
         }
     }
 

@@ -5,7 +5,7 @@
 //! its voters from its config, and all methods here do nothing in it.
 
 use crate::node::discovery::{ClusterParts, Discovery};
-use crate::node::membership::duplicate::WinnerStep;
+use crate::node::membership::duplicate::ContestStep;
 use crate::node::parts::NodeParts;
 
 impl NodeParts {
@@ -30,13 +30,17 @@ impl NodeParts {
     /// that has restarted, this one does not know those promises (R4), nor their tokens.
     pub(super) fn outlast_copy(&mut self) {
         let Self { base, replica, voters, .. } = self;
-        let Some(step) = base.members.take_winner_step(base.cx.now) else { return };
+        let Some(step) = base.members.take_contest_step(base.cx.now) else { return };
+        // The loser waits too: it may hear of the winner's new set, and must not use its tokens.
         base.leases.voter_set_changed(&base.cx.config, base.cx.now);
+        if step == ContestStep::Losing {
+            return;
+        }
 
         // The copy may have written its own address into the catalog.
         base.members.removal.address_changed = true;
 
-        if step == WinnerStep::End
+        if step == ContestStep::Won
             && let Some(voters) = voters
             && let Some(set) = voters.set().cloned()
         {

@@ -331,6 +331,36 @@ fn a_voter_and_its_copy_do_not_both_win() {
     excuses_of(plan, steps);
 }
 
+/// The cut outlasts `forget_after`, so no member hears both processes after the heal.
+#[test]
+fn a_sole_voter_and_its_copy_meet_although_each_side_has_forgotten_the_other() {
+    let steps = vec![
+        (Step::Rest, 643),
+        (Step::FillDisk { at: 399 }, 194),
+        (Step::Rest, 4359),
+        (Step::Absence { group: Group::Zone(172), stop: Stop::Leave, away_ms: 1157, spread_ms: 84 }, 435),
+        (Step::Rest, 72),
+        (Step::Copy { at: 458, ms: 34_167 }, 171),
+    ];
+
+    // With seed 2 the loser hears of the winner's new set. With 41 both sides may rejoin at once.
+    for seed in [2, 41, 2418] {
+        let plan = OrchestratorPlan { seed, has_colliding_ids: true, ..plan(Workload::StatefulSet, 3) };
+        excuses_of(plan, steps.clone());
+    }
+}
+
+#[test]
+fn a_forgotten_member_that_starts_as_all_others_stop_gets_their_votes() {
+    let plan = OrchestratorPlan {
+        seed: 1_829_141_933,
+        has_workers: false,
+        ..plan(Workload::ListedSeeds { has_state_dir: true }, 7)
+    };
+    let dead_host = Step::DeadHost { at: 259, away_ms: 667_411, stop: Stop::Kill };
+    excuses_of(plan, vec![(Step::Rest, 0), (dead_host, 0), (Step::ScaleToOne, 898)]);
+}
+
 #[test]
 fn an_outage_counts_from_the_end_of_its_excuse() {
     let OrchestratorCase { plan, steps } = OrchestratorCase::draw(7_500_205, &[]);

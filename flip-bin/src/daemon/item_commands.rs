@@ -162,24 +162,42 @@ impl ItemCommands {
         item: &str,
         result: impl Fn(&ItemExplanation) -> Option<CommandResult> + Send,
     ) -> CommandResult {
-        let began = Instant::now();
+        let deadline = Instant::now() + self.time_for_hooks(item).await;
         loop {
             let why = self.ask::<ItemExplanation>(server, ItemRequest::Why { item: item.to_owned() }).await;
-            let why = why.map_err(|why| late(format!("cannot follow {item}: {why}")))?;
-            if let Some(result) = result(&why) {
-                return result;
-            }
-
-            let config = self.node.config();
-            let system = config.systems.iter().find(|system| system.name == why.system);
-            let hook_timeout = system.map(|system| system.hook_timeout(&config.timing)).unwrap_or_default();
-            let entry = system.and_then(|system| system.items.iter().find(|entry| entry.name == why.item));
-            let stop_timeout = entry.and_then(|entry| entry.stop_timeout).unwrap_or_default();
-            if began.elapsed() > 2 * hook_timeout + config.lease + stop_timeout + WAIT_MARGIN {
-                return Err(late(format!("{} has not finished yet; {}", why.item, see_why(&why))));
+            let is_late = Instant::now() > deadline;
+            match why {
+                Ok(why) => match result(&why) {
+                    Some(result) => return result,
+                    None if is_late => {
+                        return Err(late(format!("{} has not finished yet; {}", why.item, see_why(&why))));
+                    }
+                    None => {}
+                },
+                // A server that is busy with the hooks may miss a poll.
+                Err(_) if !is_late && self.may_answer_later(server, item).await => {}
+                Err(why) => return Err(late(format!("cannot follow {item}: {why}"))),
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Returns how long an item may take to stop and start.
+    async fn time_for_hooks(&self, item: &str) -> Duration {
+        let Ok(why) = self.node.why(item).await else { return Duration::ZERO };
+        let config = self.node.config();
+        let system = config.systems.iter().find(|system| system.name == why.system);
+        let entry = system.and_then(|system| system.items.iter().find(|entry| entry.name == why.item));
+
+        let hook_timeout = system.map(|system| system.hook_timeout(&config.timing)).unwrap_or_default();
+        let stop_timeout = entry.and_then(|entry| entry.stop_timeout).unwrap_or_default();
+        2 * hook_timeout + config.lease + stop_timeout + WAIT_MARGIN
+    }
+
+    /// Returns whether a server is still up, and an item still exists.
+    async fn may_answer_later(&self, server: &str, item: &str) -> bool {
+        self.node.why(item).await.is_ok()
+            && self.node.status().await.is_some_and(|status| is_up(&status, server))
     }
 
     /// Returns the response of each server, in the order of their ids.

@@ -5,6 +5,7 @@
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
 
 use super::on_cluster;
 use super::page::{Action, Start};
@@ -60,6 +61,27 @@ fn play(cells: impl Iterator<Item = (&'static str, &'static str)>) -> Result<()>
 #[ignore = "interop"]
 fn each_way_with_one_kind() -> Result<()> {
     play(WAYS.into_iter().map(|(way, kind)| (kind, way)))
+}
+
+/// The stop of this service keeps requests from its holder for longer than one of them may take.
+#[test]
+#[ignore = "interop"]
+fn a_restart_is_followed_although_the_holder_misses_a_poll() -> Result<()> {
+    let rules = "table inet busy { chain in { type filter hook input priority 0; tcp dport 2200 drop; }; }";
+    let stop = "sleep 0.5; /usr/sbin/nft -f /shared/busy.nft; sleep 3; /usr/sbin/nft delete table inet busy";
+    let item = json!({"name": "busy", "prefer": "web2", "group": [{"start": "true", "stop": stop}]});
+
+    on_cluster(Start::Three, |site| {
+        site.run("all", "systemctl enable --now flip-host@services")?;
+        site.run("web1", &format!("echo '{rules}' >/shared/busy.nft"))?;
+        site.run(
+            "web1",
+            &format!("flip system add services --on web1,web2; flip item add services '{item}'"),
+        )?;
+        site.run("web1", "eventually says 'web2 holds it' flip why busy")?;
+
+        site.run("web1", "says 'restarted busy on web2' flip item restart busy").map(drop)
+    })
 }
 
 #[test]

@@ -35,7 +35,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .join()
         .await?;
 
-    // Two pods are enough for a lease, but the test cuts one of them off as soon as there is a leader.
+    // Two pods are enough for a lease, but the test cuts one off as soon as there is a leader.
     let mut changes = cluster.changes();
     while cluster.members().len() < PODS {
         changes.next().await;

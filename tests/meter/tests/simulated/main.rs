@@ -137,6 +137,11 @@ async fn all_owners_are_known_soon_after_a_long_stall_of_all_members() {
         scenario.take(step.parse().unwrap()).await.unwrap();
     }
 
-    let after = event(&mut scenario, "wait:10").await;
+    // The stall is measured processor time, slowed down. So on a slow machine, one poll of a member
+    // may last through all of it, and that member notices only now that its leases are lost.
+    let Some(Report::Event(after)) = scenario.take("wait:10".parse().unwrap()).await.unwrap() else {
+        unreachable!("a wait is an event");
+    };
+    assert_eq!((after.violations, after.declared_down), (0, 0), "{after:?}");
     assert!(after.known_s.unwrap() <= 2.0, "{after:?}");
 }

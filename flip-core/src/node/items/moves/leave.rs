@@ -31,8 +31,8 @@ impl Items {
         self.compute_placement(base);
         self.table.schedule_all();
 
-        // A leaving node stops probing the subjects of its cases. But a server without a case counts
-        // as one that answers, so a node that is cut off would then believe that it has a quorum.
+        // A leaving node stops probing the subjects of its cases. But a server without a case
+        // counts as answering, so a node that is cut off would then believe that it has a quorum.
         if base.members.has_quorum {
             for server in base.cx.others() {
                 base.members.drop_case(&mut base.cx, server);

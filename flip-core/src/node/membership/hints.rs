@@ -20,6 +20,7 @@ impl Membership {
         let up = total - gone.len();
         // `quorum` may be set below a majority, but a change of the voters always needs a majority.
         let required = cx.config.quorum.max(quorum::majority(total));
+        // A voter that runs must not be removed.
         gone.retain(|voter| !cx.runs_unaccepted(*voter, cx.now));
         if gone.is_empty() || up >= required {
             return None;

@@ -129,14 +129,15 @@ impl Items {
         let item = self.table.item_mut(at);
         let is_outdated = item.hooks.alive_started_at.is_some_and(|alive| alive > started_at);
         let awaits_repair = item.holding.missing && item.hooks.not_before.is_some();
-        if !needs_repair || awaits_repair || !is_sole_holder || is_outdated || base.cx.config.is_paused(at) {
+        if !needs_repair || awaits_repair || is_outdated || base.cx.config.is_paused(at) {
             return;
         }
 
         // A holder that has just been cut off still sees a quorum, while a peer may have taken the
         // item already. So it looks again in a moment, when the cases have shown who is cut off.
+        // So does one that has lost its quorum during the call: a crash is reported only once.
         let doubt = base.cx.config.timing.ping_timeout * 2;
-        if base.members.cases.values().any(|case| now.since(case.opened) < doubt) {
+        if !is_sole_holder || base.members.cases.values().any(|case| now.since(case.opened) < doubt) {
             item.monitor.recheck_from(now);
             return;
         }

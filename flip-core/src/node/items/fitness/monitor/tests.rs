@@ -1,9 +1,11 @@
 use std::time::Duration;
 
 use crate::base::event::ItemState;
+use crate::base::time::Time;
 use crate::config::{Config, ReleaseMechanism};
 use crate::io::Command;
-use crate::testing::cluster::{MS, Provider, TestCluster};
+use crate::node::parts::NodeParts;
+use crate::testing::cluster::{ITEM, MS, Provider, TestCluster};
 
 /// Starts three servers. The first one has the item of a script, whose moves take `move_ms`.
 fn started(interval: Option<Duration>, move_ms: u64) -> TestCluster {
@@ -179,6 +181,25 @@ fn a_freeze_of_the_checks_pauses_repairs() {
         cluster.run(MS(10_000));
         assert_eq!(provider(&mut cluster).routed_to, (!checks_pause).then_some(0));
     }
+}
+
+#[test]
+fn a_miss_during_a_short_loss_of_the_quorum_is_repaired_before_the_next_interval() {
+    let mut cluster = started(Some(MS(60_000)), 0);
+    cluster.run(MS(10_000));
+    provider(&mut cluster).routed_to = None;
+
+    // The call begins with a quorum, and ends without one.
+    let now = cluster.now;
+    let NodeParts { base, items, .. } = &mut cluster[0].parts;
+    let monitor = &mut items.table.item_mut(ITEM).monitor;
+    monitor.begin_call_if_due(Time::ZERO, Duration::ZERO, Duration::ZERO, now).unwrap();
+    base.members.has_quorum = false;
+    items.on_observe_result(base, ITEM, Some(false), now);
+    base.members.has_quorum = true;
+
+    cluster.run(MS(3000));
+    assert_eq!(provider(&mut cluster).routed_to, Some(0));
 }
 
 #[test]

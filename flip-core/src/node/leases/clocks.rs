@@ -6,13 +6,23 @@ use crate::base::event::Event;
 use crate::base::time::Time;
 use crate::node::channel::ctx::Ctx;
 use crate::node::leases::NodeLeases;
+use crate::node::membership::Membership;
 use crate::report::hint::OperatorHint;
+use crate::wire::message::RenewRequest;
 
 impl NodeLeases {
-    /// Compares a holder's clock, which read `sent` when it sent a renewal, with the clock of this
-    /// node.
-    pub(crate) fn compare_clocks(&mut self, cx: &mut Ctx, server: usize, session: u64, sent: u64) {
-        if let Some(ppm) = self.clock_drift.record_sample(server, session, sent, cx.now) {
+    /// Compares the time in a holder's renewal with the clock of this node.
+    pub(crate) fn compare_clocks(
+        &mut self,
+        cx: &mut Ctx,
+        members: &Membership,
+        server: usize,
+        renew: &RenewRequest,
+    ) {
+        let round_trip = members.expected_round_trip(cx, server);
+        let drift =
+            self.clock_drift.record_delayed_sample(server, renew.session, renew.sent, round_trip, cx.now);
+        if let Some(ppm) = drift {
             cx.event(Event::ClockDiffers { server, ppm });
         }
     }

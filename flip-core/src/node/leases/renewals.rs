@@ -251,7 +251,7 @@ impl NodeLeases {
         self.persist_promise_length(cx, lease);
         // A renewal also serves to detect clock drift, and as a heartbeat: a holder whose next
         // renewal is overdue is suspected.
-        self.compare_clocks(cx, from, renew.session, renew.sent);
+        self.compare_clocks(cx, members, from, renew);
         self.note_renewal(cx, members, from, lease);
 
         let index = &cx.item_index;

@@ -26,6 +26,9 @@
 //!  compared with             1    2    3
 //!  distorted                 yes  yes  no
 //! ```
+//!
+//! A delay that keeps growing distorts more of them. But it is less than the round trip, so a
+//! change of the offset counts only as far as it exceeds that.
 
 use std::time::Duration;
 
@@ -75,6 +78,8 @@ struct ClockSample {
     at: Time,
     /// The offset in nanoseconds: local receive time - peer send time.
     offset_ns: i128,
+    /// The round trip to the peer at that time; zero if it is unknown.
+    round_trip: Duration,
 }
 
 impl ClockDriftMonitor {
@@ -82,8 +87,20 @@ impl ClockDriftMonitor {
     /// more drift than A1 allows, returns by how many parts per million that server's clock is
     /// faster than the local one.
     pub fn record_sample(&mut self, server: usize, session: u64, sent: u64, now: Time) -> Option<i64> {
+        self.record_delayed_sample(server, session, sent, Duration::ZERO, now)
+    }
+
+    /// Like [`Self::record_sample`], for a server whose round trip is known.
+    pub(crate) fn record_delayed_sample(
+        &mut self,
+        server: usize,
+        session: u64,
+        sent: u64,
+        round_trip: Duration,
+        now: Time,
+    ) -> Option<i64> {
         let offset_ns = i128::from(now.as_nanos()) - i128::from(sent);
-        let sample = ClockSample { at: now, offset_ns };
+        let sample = ClockSample { at: now, offset_ns, round_trip };
         let peer = self.peers.entry(server).or_insert_with(|| PeerClock::new(session, sample));
         if peer.session != session {
             *peer = PeerClock::new(session, sample);
@@ -153,7 +170,9 @@ impl PeerClock {
 
         // With ρ = `MAX_CLOCK_DRIFT`, the worst allowed case is a local clock at 1 - ρ and a peer
         // at 1 + ρ. The measured drift is then 2ρ / (1 - ρ).
-        let limit = (2.0 * MAX_CLOCK_DRIFT / (1.0 - MAX_CLOCK_DRIFT) * 1e6) as i64;
+        let allowed = 2.0 * MAX_CLOCK_DRIFT / (1.0 - MAX_CLOCK_DRIFT);
+        let by_delay = old.round_trip.max(self.fastest.round_trip).as_nanos() as f64 / elapsed.max(1) as f64;
+        let limit = ((allowed + by_delay) * 1e6) as i64;
 
         // A delay that rises and then falls distorts four comparisons, but two in each direction.
         if std::mem::replace(&mut self.was_faster, ppm > 0) != self.was_faster {

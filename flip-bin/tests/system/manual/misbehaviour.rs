@@ -41,6 +41,12 @@ fn play(cells: impl Iterator<Item = (&'static str, &'static str)>) -> Result<()>
     let names: Vec<_> = cells.filter(applies).map(|(kind, way)| format!("{kind}-{way}")).collect();
 
     on_cluster(Start::Three, |site| {
+        // All hosts share a few processors, and the cells can starve a daemon for a second. It must
+        // not count as down for that: a service that has failed over stays away from its home.
+        site.perform(&Action::Edit(r#"{"ping_timeout": "2500ms"}"#.to_owned()))?;
+        site.run("web1", "flip reload")?;
+        site.run("all", "eventually says 2500 flip export")?;
+
         let save = "cat >/shared/misbehaviour.sh".to_owned();
         let input = fs::read_to_string(in_repository("flip-bin/tests/system/manual/misbehaviour.sh"))?;
         site.perform(&Action::Run { hosts: "web1".to_owned(), commands: save, input })?;

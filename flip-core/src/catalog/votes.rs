@@ -130,11 +130,13 @@ impl CatalogTransaction {
 
     /// Copies the voter set on which the voters have agreed into the list `voters`, and removes the
     /// promised votes that this fulfils. A member that has lost its vote becomes a spare, unless an
-    /// operator has made a choice for it.
+    /// operator has taken that vote.
     pub(crate) fn copy_voters(&mut self, catalog: &mut Catalog, voters: &[String], stamp: LamportStamp) {
         for id in catalog.listed_voters().unwrap_or_else(|| catalog.server_ids()) {
             let is_member = catalog.value(&CatalogKey::Server(id.clone())).is_some();
-            if is_member && !voters.contains(&id) && catalog.value(&desired_vote_key(&id)).is_none() {
+            // A vote that was given by force is a choice of the former founding, and has expired.
+            let is_unwanted = catalog.stored_desired_vote(&id).is_some_and(|desired| !desired.votes);
+            if is_member && !voters.contains(&id) && !is_unwanted {
                 self.set(catalog, CatalogKey::note(&spare_vote_note(&id)), "true".into(), stamp);
             }
         }
@@ -206,9 +208,13 @@ impl Catalog {
     /// operator has taken its vote. Returns none if there is no such choice, or a later config file
     /// that lists the voters has overruled it.
     pub(crate) fn desired_vote(&self, id: &str, founding: u64) -> Option<bool> {
-        let desired: DesiredVote = serde_json::from_str(&self.value(&desired_vote_key(id))?).ok()?;
+        let desired = self.stored_desired_vote(id)?;
         let is_overruled = desired.version < self.file().version && self.file().lists_voters();
         (desired.founding == founding && !is_overruled).then_some(desired.votes)
+    }
+
+    fn stored_desired_vote(&self, id: &str) -> Option<DesiredVote> {
+        serde_json::from_str(&self.value(&desired_vote_key(id))?).ok()
     }
 
     /// Returns the id of the existing server whose key `votes` an edit sets, and the value.

@@ -68,8 +68,8 @@ fn cases_that_once_failed_keep_all_promises() {
     // A refusal just before a quarantine ends; a former voter that returns without its disk.
     // A lost request for the state; a founder that a file brings back before it hears that it was forgotten.
     // A request to join that arrives after a removal; the removal of the last server with a disk.
-    // The same, but a server without its disk remains.
-    for seed in [2_022_088, 2_044_683, 4_017_368, 4_036_278, 1373, 6_043_018, 3_536_890_957] {
+    // The same, but a server without its disk remains. A vote by force that is handed over.
+    for seed in [2_022_088, 2_044_683, 4_017_368, 4_036_278, 1373, 6_043_018, 3_536_890_957, 501_751_828] {
         assert_eq!(failure(&ChurnCase::draw(seed)), None, "{seed}");
     }
 }

@@ -48,7 +48,7 @@ crashes_once() {
     add_service "$(resource)"
     eventually flip holds "$cell"
     sleep 11
-    if [[ $kind == mount ]]; then umount "/srv/$path"; else pkill -KILL --full "payload $cell"; fi
+    if [[ $kind == mount ]]; then umount "/srv/$path"; else pkill -KILL --full "$process"; fi
     eventually has_started 2
     eventually runs_only_on web1
 }
@@ -79,7 +79,7 @@ fails_to_stop() {
     runs_only_on web1
 
     rm "$folder/fails_to_stop"
-    if [[ $kind == mount ]]; then kill "$(cat "$folder/user")"; else pkill --full "payload $cell"; fi
+    if [[ $kind == mount ]]; then kill "$(cat "$folder/user")"; else pkill --full "$process"; fi
     flip retry "$cell" || true
     eventually runs_only_on web2
 }
@@ -150,7 +150,12 @@ watch_host() {
 
 # The resources.
 
-use_cell() { cell=$1 kind=${1%%-*} way=${1#*-} folder=/shared/cells/$1 path=${1//-/_}; }
+use_cell() {
+    cell=$1 kind=${1%%-*} way=${1#*-} folder=/shared/cells/$1 path=${1//-/_}
+    # Without the anchor, one search for the payload would find another one, and take it for a running copy.
+    process="^/bin/bash /usr/local/bin/payload $cell"
+}
+
 is() { [[ -e $folder/$1 ]]; }
 
 # A second one, on any host, finds the lock taken.
@@ -181,10 +186,10 @@ control() {
             while is hangs_in_its_stop; do echo >>"$folder/hanging" && sleep 0.2; done
             ! is fails_to_stop || return 1
             ! is leaves_a_process || return 0
-            pkill --full "payload $cell" || true
+            pkill --full "$process" || true
             while control monitor; do sleep 0.05; done
             ;;
-        monitor) pgrep --full "payload $cell" >/dev/null || return 7 ;;
+        monitor) pgrep --full "$process" >/dev/null || return 7 ;;
     esac
 }
 

@@ -91,6 +91,7 @@ impl ServicesRun {
 
     pub(super) fn edit_fence(&mut self, at: usize) {
         let change = json!({"fence": self.draw_fence()});
+        self.judge.on_fence_edit(&self.fleet);
         self.edit(at, vec![json!({"change_system": {"name": SYSTEM, "change": change}})]);
     }
 

@@ -2,15 +2,20 @@
 //! exceptions that the guarantees have for a second user of a resource.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::edits::Service;
 use crate::base::event::Event;
+use crate::base::time::Time;
 use crate::interface::ItemAction;
 use crate::report::stop::StopProgress;
 use crate::sim::fleet::{Fleet, Foul, FoulKind, Observation, unit_of};
 
 const FAILED_STOP: &str = "X6";
 const SHARED_BY_CONFIG: &str = "X9";
+
+/// How long an edit may take to reach a holder, and its new claim to reach the voters (R17).
+const CLAIM_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 pub(super) struct ServicesJudge {
@@ -23,6 +28,10 @@ pub(super) struct ServicesJudge {
     flagged_on: BTreeMap<(usize, String), BTreeSet<usize>>,
     /// The units that some config has had in two items. Two operators have then edited at once.
     shared_units: BTreeSet<String>,
+    /// When an edit last added the watchdog.
+    fence_added_at: Option<Time>,
+    /// The machine that was cut off before the voters could answer its claims with that fence.
+    pub(super) cut_before_claim: Option<usize>,
 }
 
 /// A `flip item stop` that has not returned.
@@ -123,6 +132,17 @@ impl ServicesJudge {
         self.stopped.insert(item);
     }
 
+    pub(super) fn on_fence_edit(&mut self, fleet: &Fleet) {
+        if has_unfenced_config(fleet) {
+            self.fence_added_at = Some(fleet.now);
+        }
+    }
+
+    pub(super) fn on_cut(&mut self, fleet: &Fleet, at: usize) {
+        let is_unclaimed = self.fence_added_at.is_some_and(|added| fleet.now.since(added) < CLAIM_TIME);
+        self.cut_before_claim = (is_unclaimed || self.cut_before_claim == Some(at)).then_some(at);
+    }
+
     pub(super) fn excuse(&self, fleet: &Fleet, at: usize, foul: &Foul) -> Option<&'static str> {
         let subject = foul.item.as_deref()?;
         let rivals = match foul.kind {
@@ -145,14 +165,17 @@ impl ServicesJudge {
     /// machine could not tell a majority.
     fn is_untold_failed_stop(&self, fleet: &Fleet, at: usize, item: &str) -> bool {
         let stops = &fleet.machines[at].stops;
-        // A holder may have armed its watchdog for an edit that no other server has heard of.
-        let is_fence_unknown = fleet.machines.iter().flat_map(|machine| &machine.node).any(|node| {
-            node.model().systems.iter().flat_map(|it| it.items.iter()).any(|it| !it.needs_watchdog)
-        });
+        // A holder may have armed its watchdog for an edit that the promises do not cover yet.
+        let is_fence_unknown = has_unfenced_config(fleet) || self.cut_before_claim == Some(at);
         let told = self.flagged_on.get(&(at, item.to_owned())).map_or(0, BTreeSet::len);
 
         stops.overdue.contains(item)
             && (!stops.is_armed_for(item) || is_fence_unknown)
             && 2 * told <= fleet.machines.len()
     }
+}
+
+fn has_unfenced_config(fleet: &Fleet) -> bool {
+    let configs = fleet.machines.iter().flat_map(|machine| &machine.node).map(|node| node.model());
+    configs.flat_map(|config| &config.systems).flat_map(|it| it.items.iter()).any(|it| !it.needs_watchdog)
 }

@@ -210,6 +210,7 @@ impl ServicesRun {
             Step::Cut => {
                 let one_way = rng.random_bool(0.2);
                 self.fleet.partition(|machine| machine == at, one_way);
+                self.judge.on_cut(&self.fleet, at);
             }
             Step::Heal => self.heal(),
             Step::Delay => self.fleet.pace = Some(SECOND / 1000..=rng.random_range(SECOND / 20..SECOND / 2)),
@@ -237,6 +238,7 @@ impl ServicesRun {
     }
 
     fn heal(&mut self) {
+        self.judge.cut_before_claim = None;
         self.fleet.heal_network();
         self.fleet.pace = None;
     }

@@ -4,7 +4,7 @@ use flip_core::sim::run_services;
 
 #[test]
 fn seeds_that_have_failed_keep_all_promises() {
-    for seed in [42, 246, 252, 335, 398, 714, 855, 910, 1006, 2309, 2459, 2677] {
+    for seed in [42, 246, 252, 335, 398, 714, 855, 910, 1006, 2309, 2459, 2677, 501_752_680] {
         assert_eq!(run_services(seed, false).failure, None, "seed {seed}");
     }
 }

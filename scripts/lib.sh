@@ -13,7 +13,7 @@ export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 MIN_RUST=1.88
 # The commits that count as releases: the last one, and those before it.
 # shellcheck disable=SC2034
-RELEASED=2efe4220 OLDER_RELEASES=(f5c25d62 22b1e62 0991801 a547dcd a7e94e9 98c8019)
+RELEASED=cad74acb OLDER_RELEASES=(2efe4220 f5c25d62 22b1e62 0991801 a547dcd a7e94e9 98c8019)
 
 # The build for simulations and system tests. Every command selects the same packages, because other features would
 # optimize the core once more. It shares target/debug with the basic build: each puts its own `flip` there before its tests.

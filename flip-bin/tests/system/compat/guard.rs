@@ -18,7 +18,7 @@ use crate::support::flip;
 use crate::support::run::Run;
 
 /// The commits of `DOWNGRADE_TARGETS`.
-const COMMITS: [&str; 5] = ["a547dcd", "0991801", "22b1e62", "f5c25d62", "2efe4220"];
+const COMMITS: [&str; 6] = ["a547dcd", "0991801", "22b1e62", "f5c25d62", "2efe4220", "cad74acb"];
 /// No later release has added a key to the config.
 const LAST_WITH_NEW_KEYS: &str = "f5c25d62";
 

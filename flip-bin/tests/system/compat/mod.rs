@@ -139,22 +139,48 @@ fn a_state_dir_of_2efe4220_opens_whole_and_answers_as_before() {
     opens("2efe4220");
 }
 
+#[test]
+#[ignore = "system"]
+fn a_state_dir_of_cad74acb_opens_whole_and_answers_as_before() {
+    opens("cad74acb");
+}
+
+#[test]
+#[ignore = "system"]
+fn the_clusters_of_cad74acb_export_the_configs_that_they_had() {
+    const RELEASE: &str = "cad74acb";
+    let clusters = [
+        ("cluster.json", "export.json", ["a", "b", "c"]),
+        ("plain.json", "export-plain.json", ["p", "q", "r"]),
+    ];
+    for (config, export, ids) in clusters {
+        let dir = tempfile::tempdir().unwrap();
+        restore(&recorded(RELEASE, "state"), dir.path());
+        let lab = Lab::new(1).unwrap();
+        let _daemons = ids.map(|id| start_recorded(&lab, &recorded(RELEASE, config), id, dir.path()));
+
+        let exported = || {
+            let mut command = Command::new(flip());
+            command.args(["export", "--id", ids[0], "--state-dir"]).arg(dir.path()).run().stdout
+        };
+        until("the recorded config", TIMEOUT, exported, || exported() == read(RELEASE, export));
+    }
+}
+
+fn start_recorded(lab: &Lab, config: &Path, id: &str, state_dir: &Path) -> Process {
+    let mut command = lab.command(Who::Host(0), flip()).unwrap();
+    command.args(["--id", id, "--config"]).arg(config).arg("--state-dir").arg(state_dir);
+    lab.spawn(command).unwrap()
+}
+
 /// Starts three servers of a release, with edits, a drained server and a second key, as this version.
 fn opens(release: &str) {
     let dir = tempfile::tempdir().unwrap();
     restore(&recorded(release, "state"), dir.path());
     // Its servers share one loopback. On a host of its own, their ports are free.
     let lab = Lab::new(1).unwrap();
-    let start = |id: &str| -> Process {
-        let mut command = lab.command(Who::Host(0), flip().to_str().unwrap()).unwrap();
-        command
-            .args(["--id", id, "--config"])
-            .arg(recorded(release, "cluster.json"))
-            .arg("--state-dir")
-            .arg(dir.path());
-        lab.spawn(command).unwrap()
-    };
-    let _daemons = ["a", "b", "c"].map(start);
+    let config = recorded(release, "cluster.json");
+    let _daemons = ["a", "b", "c"].map(|id| start_recorded(&lab, &config, id, dir.path()));
     let socket = dir.path().join("a/flip.sock");
     let mut before: Value = serde_json::from_str(&read(release, "status.json")).unwrap();
     // The address of its site is not here.
@@ -231,7 +257,9 @@ fn opens(release: &str) {
     // The first releases had no fencing tokens.
     if let Ok(tokens) = fs::read_to_string(recorded(release, "tokens.txt")) {
         let last: u64 = tokens.lines().filter_map(|line| line.parse().ok()).max().unwrap();
-        assert!(next_token(&lab, &socket) > last);
+        let reports = then.items.iter().find(|item| item.item == "reports").unwrap();
+        let holder = reports.wanted.first().map_or("a", String::as_str);
+        assert!(next_token(&lab, &dir.path().join(holder).join("flip.sock")) > last);
     }
 }
 

@@ -23,7 +23,7 @@ use super::scripts::ScriptRules;
 /// The releases to which a cluster can be downgraded, each with its feature version. Three builds
 /// were released as 0.1.0, and this entry is the last of them.
 pub const DOWNGRADE_TARGETS: &[(&str, u16)] =
-    &[("0.1.0", 3), ("0.1.1", 4), ("0.1.2", 5), ("0.1.3", 7), ("0.1.4", 8)];
+    &[("0.1.0", 3), ("0.1.1", 4), ("0.1.2", 5), ("0.1.3", 7), ("0.1.4", 8), ("0.1.5", 9)];
 
 /// The first two of [`DOWNGRADE_TARGETS`]. The length is part of the released type.
 #[doc(hidden)]

@@ -42,23 +42,29 @@ fn the_program_of_2efe4220_runs_unchanged() {
 #[tokio::test]
 #[ignore = "system"]
 async fn the_state_dirs_of_22b1e62_open_whole() {
-    assert_opens("22b1e62", 1_931_310_147_552_935_937).await;
+    assert_opens("22b1e62", 1_931_310_147_552_935_937, "carts2").await;
 }
 
 #[tokio::test]
 #[ignore = "system"]
 async fn the_state_dirs_of_f5c25d62_open_whole() {
-    assert_opens("f5c25d62", 1_931_509_896_818_196_481).await;
+    assert_opens("f5c25d62", 1_931_509_896_818_196_481, "carts2").await;
 }
 
 #[tokio::test]
 #[ignore = "system"]
 async fn the_state_dirs_of_2efe4220_open_whole() {
-    assert_opens("2efe4220", 1_931_729_526_413_328_386).await;
+    assert_opens("2efe4220", 1_931_729_526_413_328_386, "carts2").await;
+}
+
+#[tokio::test]
+#[ignore = "system"]
+async fn the_state_dirs_of_cad74acb_open_whole() {
+    assert_opens("cad74acb", 1_932_109_489_285_103_619, "carts").await;
 }
 
 /// The release's `tokens.txt` describes this cluster.
-async fn assert_opens(release: &str, last_token: u64) {
+async fn assert_opens(release: &str, last_token: u64, sharded: &str) {
     const TIMEOUT: Duration = Duration::from_secs(120);
 
     let recorded = format!("{}/../flip-bin/tests/released/{release}/library/.", env!("CARGO_MANIFEST_DIR"));
@@ -100,5 +106,5 @@ async fn assert_opens(release: &str, last_token: u64) {
 
     // The stored number of shards refuses another one.
     let idle = |lease: Lease<Shard>| async move { lease.revoked().await };
-    assert!(a.shards("carts2", 8, idle).await.is_err());
+    assert!(a.shards(sharded, 5, idle).await.is_err());
 }

@@ -1,5 +1,5 @@
 # Both files are on the control machine.
-flip_package: "{{ playbook_dir }}/flip-cluster_0.1.5_amd64.deb"
+flip_package: "{{ playbook_dir }}/flip-cluster_0.2.0_amd64.deb"
 flip_key_file: "{{ playbook_dir }}/key"
 
 # More top-level keys of the config, such as `profile`.

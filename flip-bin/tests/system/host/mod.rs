@@ -8,4 +8,5 @@ pub mod install;
 mod privileges;
 mod release;
 mod service;
+mod units;
 mod watchdog;

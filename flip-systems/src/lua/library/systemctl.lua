@@ -63,6 +63,18 @@ local function has_processes(properties: Properties): boolean
     or string.find(read_cgroup(properties, "cgroup.events"), "populated 1") ~= nil
 end
 
+-- Returns the ids of the processes in a unit's cgroup, and in those below it.
+local function processes(properties: Properties): { string }
+  for _, root in if (properties.ControlGroup or "") == "" then {} else CGROUP_ROOTS do
+    local folder = `{root}{properties.ControlGroup}`
+    if pcall(flip.read, `{folder}/cgroup.procs`) then
+      local _, pids = flip.exec("find", { folder, "-name", "cgroup.procs", "-exec", "cat", "{}", "+" })
+      return if pids == "" then {} else string.split(string.sub(pids, 1, -2), "\n")
+    end
+  end
+  return {}
+end
+
 -- sshd and Docker ask for that, so that their sessions and containers outlive a restart.
 local function keeps_survivors(properties: Properties): boolean
   return properties.KillMode == "process" or properties.KillMode == "none"
@@ -97,6 +109,7 @@ return {
   show = show,
   units_in = units_in,
   has_job = has_job,
+  processes = processes,
   has_processes = has_processes,
   has_leftovers = has_leftovers,
   keeps_survivors = keeps_survivors,

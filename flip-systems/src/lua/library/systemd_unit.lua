@@ -16,6 +16,8 @@ local MAX_EXIT_POLLS = 10
 local LEFTOVER_POLL_INTERVAL = 250
 -- The wait for leftovers ends a little before the hook, whose own timeout would not name them.
 local LAST_WAIT_SHARE = 0.95
+-- Fails only for a process that exists and may not be signalled.
+local KILL = 'for pid; do kill -KILL "$pid" || [ ! -e "/proc/$pid" ] || exit 1; done'
 
 local function marker_of(id: string): string
   return `/run/systemd/system/{id}.d/held-by-flip`
@@ -163,13 +165,47 @@ local function start(unit: string, is_services: boolean)
   end
 end
 
+-- Returns whether a process is `ancestor`, or was started by it. systemd gives each command a session of its own, which
+-- also covers the children whose parent has exited.
+local function descends_from(pid: string, ancestor: string): boolean
+  while pid ~= ancestor and (tonumber(pid) or 0) > 1 do
+    local _, stat = pcall(flip.read, `/proc/{pid}/stat`)
+    local parent, session = string.match(stat, "^.*%) %S+ (%d+) %d+ (%d+)")
+    pid = if session == ancestor then ancestor else parent or "0"
+  end
+  return pid == ancestor
+end
+
+-- Kills the processes of a unit, except for those of `ExecStop=`. That command may stop something outside of the unit,
+-- such as a container.
 local function kill(unit: string)
-  local properties = show(unit)
   flip.log.warn(`{unit} has not stopped, and the lease is about to end: killing it`)
 
-  -- `ExecStop=` goes on, because it may stop something outside of the unit, such as a container.
-  local whom = if (tonumber(properties.ControlPID) or 0) > 0 then "main" else "all"
-  systemctl.run(unit, { "kill", "--signal=KILL", `--kill-who={whom}` })
+  -- Another pass finds what was forked meanwhile. A process that hangs in the kernel needs no second signal.
+  local is_signalled: { [string]: boolean } = {}
+  repeat
+    -- In this order, a command that systemd starts in between is not in the list.
+    local pids = systemctl.processes(show(unit))
+    local control_pid = show(unit).ControlPID or "0"
+    -- From another PID namespace, each process has the id 0.
+    if control_pid == "0" or table.find(pids, "0") then
+      break
+    end
+
+    local victims = {}
+    for _, pid in pids do
+      if not is_signalled[pid] and not descends_from(pid, control_pid) then
+        is_signalled[pid] = true
+        table.insert(victims, pid)
+      end
+    end
+    if #victims == 0 and #pids > 0 then
+      return
+    end
+    -- A daemon with a `user` may not signal them itself. Then none is spared.
+  until #victims == 0 or flip.exec("/bin/sh", { "-c", KILL, "sh", table.unpack(victims) }) ~= 0
+
+  systemctl.run(unit, { "kill", "--signal=KILL" })
 end
 
 -- Returns whether systemd would stop a unit only after flip's own unit, which is stopping.

@@ -133,7 +133,9 @@ local function run(agent: Agent, action: string, interval: number?, limit: numbe
   end
 
   local configured = parse_duration((agent.spec.timeouts or {})[action] or "")
-  local timeout = math.min(configured or metadata.timeouts[action] or DEFAULT_TIMEOUT, limit or flip.time_left())
+  local wanted = configured or metadata.timeouts[action] or DEFAULT_TIMEOUT
+  -- Agents compute with it in a shell, which has no fractions.
+  local timeout = math.floor(math.min(wanted, limit or flip.time_left()))
   local env = environment(agent, action, timeout, interval or 0)
   local options: ExecOptions = { env = env, timeout = timeout, tail = true }
 

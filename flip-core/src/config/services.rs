@@ -19,9 +19,49 @@ use crate::base::id::ItemRef;
 const ADDRESS_SECTIONS: &[&str] = &["ip-items", "addresses"];
 
 /// Keys of a resource that take effect without a restart.
-const PASSIVE_KEYS: [&str; 2] = ["name", "timeouts"];
+pub const PASSIVE_KEYS: [&str; 2] = ["name", "timeouts"];
 
 type Resource = Map<String, Value>;
+
+/// What starts and stops a resource.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResourceKind {
+    /// A Lua script.
+    Script,
+    /// An OCF resource agent.
+    Agent,
+    /// A systemd unit.
+    Unit,
+    /// Commands that start and stop it.
+    Command,
+    /// flip itself, which adds and removes an address.
+    Address,
+}
+
+impl ResourceKind {
+    /// Returns the kind of a resource with these keys. A script comes first, because its settings
+    /// may have any name.
+    pub fn of(has_key: impl Fn(&str) -> bool) -> Option<Self> {
+        let by_precedence = [Self::Script, Self::Agent, Self::Unit, Self::Command, Self::Address];
+        by_precedence.into_iter().find(|kind| has_key(kind.key()))
+    }
+
+    pub(crate) fn of_resource(resource: &Resource) -> Option<Self> {
+        Self::of(|key| resource.contains_key(key))
+    }
+
+    /// Returns the key that selects it.
+    #[must_use]
+    pub const fn key(self) -> &'static str {
+        match self {
+            Self::Script => "script",
+            Self::Agent => "agent",
+            Self::Unit => "unit",
+            Self::Command => "start",
+            Self::Address => "ip",
+        }
+    }
+}
 
 /// Sets the defaults of each `services` system, and reads its addresses.
 pub(super) fn apply(
@@ -98,11 +138,15 @@ fn elements(array: Option<JsonNode<'_>>) -> impl Iterator<Item = JsonNode<'_>> {
 
 /// Reads the entries of `group` that have `ip`, and the item's own `ip`, which comes last.
 fn read_addresses(entry: &JsonNode, item: &mut ParsedItem, problems: &mut Problems) {
-    let resources = elements(entry.child("group")).map(|node| (node, UnknownKeys::Rejected));
-    let resources = resources.chain([(entry.clone(), UnknownKeys::PassedToScript)]);
+    let resources = elements(entry.child("group")).map(|node| {
+        let kind = ResourceKind::of(|key| node.child(key).is_some());
+        (kind == Some(ResourceKind::Address)).then_some((node, UnknownKeys::Rejected))
+    });
+    let resources = resources.chain([Some((entry.clone(), UnknownKeys::PassedToScript))]);
 
     let mut next_position = None;
-    for (position, (node, unknown_keys)) in resources.enumerate() {
+    for (position, resource) in resources.enumerate() {
+        let Some((node, unknown_keys)) = resource else { continue };
         let Some(ip) = node.child("ip") else { continue };
         if next_position.replace(position + 1).is_some_and(|expected| expected != position) {
             let message = format!("the addresses of item `{}` do not follow each other", item.name);
@@ -145,7 +189,8 @@ impl<L> System<L> {
         let mut resources: Vec<Resource> = match settings.remove("group") {
             Some(Value::Array(group)) => group.iter().filter_map(Value::as_object).cloned().collect(),
             _ => {
-                settings.retain(|key, _| !self.is_key_of_flip(key));
+                // An item without a `group` is a unit or an agent, whatever else it has.
+                settings.retain(|key, _| !self.is_key_of_flip(key) && key != ResourceKind::Script.key());
                 if !settings.contains_key("agent") {
                     settings.entry("unit").or_insert_with(|| name.into());
                 }
@@ -156,9 +201,10 @@ impl<L> System<L> {
 
         for resource in &mut resources {
             resource.retain(|key, _| !PASSIVE_KEYS.contains(&key.as_str()));
-            if self.hooks.gets_addresses && resource.contains_key("ip") {
+            let is_address = ResourceKind::of_resource(resource) == Some(ResourceKind::Address);
+            if is_address && self.hooks.gets_addresses {
                 *resource = Map::from_iter([("ip".to_owned(), Value::Null)]);
-            } else if resource.contains_key("ip") {
+            } else if is_address {
                 resource.extend(interface.clone().map(|name| ("interface".to_owned(), name)));
             }
         }
@@ -182,9 +228,10 @@ impl<L> System<L> {
             return self.hooks.context == HookContext::Host;
         }
         let resources = self.resources(&item.name, item.own.as_ref());
-        resources
-            .iter()
-            .any(|it| !it.contains_key("script") && (it.contains_key("agent") || it.contains_key("start")))
+        resources.iter().filter_map(ResourceKind::of_resource).any(|kind| match kind {
+            ResourceKind::Agent | ResourceKind::Command => true,
+            ResourceKind::Script | ResourceKind::Unit | ResourceKind::Address => false,
+        })
     }
 
     /// Returns the units of systemd among an item's resources.
@@ -195,7 +242,8 @@ impl<L> System<L> {
             return Vec::new();
         }
         let resources = self.resources(&item.name, item.own.as_ref());
-        resources.iter().filter_map(|resource| Some(resource.get("unit")?.as_str()?.to_owned())).collect()
+        let units = resources.iter().filter(|it| ResourceKind::of_resource(it) == Some(ResourceKind::Unit));
+        units.filter_map(|unit| Some(unit["unit"].as_str()?.to_owned())).collect()
     }
 }
 
@@ -207,5 +255,33 @@ impl Model {
         let settings = (&self.systems[at.system].config, &self.item_at(at).own);
         // Serializing JSON values cannot fail.
         finalize_u64(CONTEXT.hasher().update(&serde_json::to_vec(&settings).unwrap_or_default()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing;
+
+    #[test]
+    fn the_first_selecting_key_decides_what_a_resource_needs() {
+        let mut config = testing::config("a", "a");
+        let system = &mut config.systems[0];
+        (system.hooks.runs_groups, system.hooks.gets_addresses) = (true, true);
+
+        let keys = ["script", "agent", "unit", "start", "ip"];
+        for (at, first) in keys.into_iter().enumerate() {
+            for second in &keys[at..] {
+                let own = json!({"group": [{*second: "x", first: "x"}]}).as_object().cloned();
+                let item = Item { own, ..Item::plain("services", "db") };
+
+                let resource = &system.resources("db", item.own.as_ref())[0];
+                assert_eq!(ResourceKind::of_resource(resource).map(ResourceKind::key), Some(first));
+                assert_eq!(system.units_of(&item).len(), usize::from(first == "unit"), "{first} {second}");
+                assert_eq!(system.needs_host(&item), ["agent", "start"].contains(&first), "{first} {second}");
+            }
+        }
     }
 }

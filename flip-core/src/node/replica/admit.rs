@@ -20,6 +20,7 @@ use super::requester::Requester;
 use super::{EditRequest, Replica, RequestedChange, lookups, older_members, validation, voter_edits};
 use crate::base::id::ItemRef;
 use crate::catalog::{CatalogKey, CatalogTransaction, ComposedModel, Edit, FileLayer, FileRefusal};
+use crate::config::services::ResourceKind;
 use crate::config::{ItemMode, Model};
 use crate::node::items::base::LowerLayers;
 use crate::report::hint::join_first_names;
@@ -253,6 +254,8 @@ fn service_restart_remark(present: &Model, wanted: &Model, items: &[AffectedItem
 
 /// Returns the part of a service that stops for its definition in `wanted`; none if nothing does.
 fn describe_restart(present: &Model, wanted: &Model, at: ItemRef) -> Option<String> {
+    use ResourceKind::{Address, Agent, Command, Script, Unit};
+
     let (system, new) = (&wanted.systems[at.system], wanted.item_at(at));
     let former = present.systems.iter().find(|it| it.is_service() && it.name == system.name)?;
     let old = &former.items[former.items.position_of(new.id)?];
@@ -264,20 +267,21 @@ fn describe_restart(present: &Model, wanted: &Model, at: ItemRef) -> Option<Stri
     }
 
     let [before, after] = [old, new].map(|item| system.resources(&item.name, item.own.as_ref()));
-    let pairs = before.iter().zip(&after);
-    match pairs.take_while(|(a, b)| a == b && (old.ip == new.ip || !a.contains_key("ip"))).count() {
-        kept if kept == before.len() => None,
-        0 => Some(new.name.clone()),
-        kept => {
-            let kind = ["unit", "agent", "script"].iter().find_map(|key| before[kept].get(*key)?.as_str());
-            let other = if before[kept].contains_key("ip") {
-                "its address".to_owned()
-            } else {
-                format!("its resource {}", kept + 1)
-            };
-            Some(format!("{} from {} on", new.name, kind.unwrap_or(&other)))
-        }
+    let has_other_address =
+        |resource| old.ip != new.ip && ResourceKind::of_resource(resource) == Some(Address);
+    let kept = before.iter().zip(&after).take_while(|(a, b)| a == b && !has_other_address(a)).count();
+    let first_changed = before.get(kept)?;
+    if kept == 0 {
+        return Some(new.name.clone());
     }
+
+    let name = match ResourceKind::of_resource(first_changed) {
+        Some(kind @ (Script | Agent | Unit)) => first_changed[kind.key()].as_str(),
+        Some(Address) => Some("its address"),
+        Some(Command) | None => None,
+    };
+    let by_position = format!("its resource {}", kept + 1);
+    Some(format!("{} from {} on", new.name, name.unwrap_or(&by_position)))
 }
 
 fn host_remarks(config: &Model, items: &[AffectedItem], answers: &Answers, is_dry_run: bool) -> String {

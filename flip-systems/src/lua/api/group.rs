@@ -7,8 +7,9 @@ use std::sync::Arc;
 use flip_core::config::HookContext;
 use flip_core::id::ItemId;
 use flip_core::internal::text::one_line;
+use flip_core::internal::{PASSIVE_KEYS, ResourceKind};
 use flip_core::time::parse_duration;
-use mlua::{FromLuaMulti, IntoLuaMulti, Lua, Value};
+use mlua::{FromLuaMulti, IntoLuaMulti, Lua, Table, Value};
 use serde_json::Map;
 
 use super::{ApiContext, ApiResult, NativeLookup, async_function, exec, synchronous, to_lua_result};
@@ -62,6 +63,10 @@ pub(super) fn create_function(lua: &Lua, name: &str, context: Arc<ApiContext>) -
         "group.duration" => wrap(lua, context, |_, _, text: String| {
             Ok(parse_duration(&text).map(|duration| duration.as_millis() as u64))
         }),
+        "group.kind" => wrap(lua, context, |_, _, spec: Table| {
+            Ok(ResourceKind::of(|key| spec.contains_key(key).unwrap_or(false)).map(ResourceKind::key))
+        }),
+        "group.passive_keys" => wrap(lua, context, |_, _, ()| Ok(PASSIVE_KEYS)),
         "group.addresses" => async_function(lua, context, addresses),
         "group.exec" => async_function(lua, context, |context, arguments| {
             as_resource(HookContext::Host, exec::exec(context, arguments))

@@ -172,8 +172,9 @@ pub(super) const NAMES: [&str; 35] = [
 
 /// The functions that work in a dry run, because they have no side effects and their results never
 /// change.
-const PURE_FUNCTIONS: [&str; 14] = [
+const PURE_FUNCTIONS: [&str; 15] = [
     "group.duration",
+    "group.kind",
     "note_secret",
     "load_module",
     "string_find",

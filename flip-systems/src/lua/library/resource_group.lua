@@ -17,6 +17,8 @@ local systemd_unit = require("@flip/systemd_unit")
 --   report(name, state, why)    the state of one of them; with a reason, it counts as a failure
 --   addresses(action)           "add", "remove" or "look" for the addresses of `services`
 --   exec, call, has_script      a program outside the sandbox, and a function of another script
+--   kind(spec)                  the key that selects the kind of a resource
+--   passive_keys()              the keys of a resource that change without a restart
 --   duration(text)              a time as flip reads it, in milliseconds
 --   clone_count()               the number of servers of a replicated item
 local daemon = (flip :: any).group
@@ -61,21 +63,21 @@ type Resource = {
 }
 type Group = { resources: { Resource }, new_resource: (Definition) -> Resource, is_services: boolean }
 
--- The first of the keys of each kind selects it.
-local KINDS: { any } = { script_resource, ocf_agent, systemd_unit, command_resource, address_resource }
--- These keys change without a restart. flip-core has the same list.
-local PASSIVE_KEYS = { "name", "timeouts" }
+-- By the key that selects each.
+local KINDS: { [string]: any } = {
+  script = script_resource,
+  agent = ocf_agent,
+  unit = systemd_unit,
+  start = command_resource,
+  ip = address_resource,
+}
 local PENDING_POLL_INTERVAL = 250
 -- The answers to "look", from the least to the most urgent. `ServiceSight` of flip-core describes them.
 local SIGHTS = { "settled", "restarting", "pending", "crashed" }
 
 local function kind_of(spec: any): any
-  for _, kind in KINDS do
-    if type(spec) == "table" and spec[kind.keys[1]] ~= nil then
-      return kind
-    end
-  end
-  error("expected a resource with one of the keys `unit`, `agent`, `start`, `script` and `ip`", 0)
+  return (type(spec) == "table" and KINDS[daemon.kind(spec)])
+    or error("expected a resource with one of the keys `unit`, `agent`, `start`, `script` and `ip`", 0)
 end
 
 local function check_keys(spec: Settings, kind: any)
@@ -201,7 +203,7 @@ local function obsolete_resources(group: Group): { Resource }
     local resource = group.resources[at]
     local is_same = resource
       and resource.definition.id == former.id
-      and is_equal(resource.definition.spec, former.spec, PASSIVE_KEYS)
+      and is_equal(resource.definition.spec, former.spec, daemon.passive_keys())
     if #obsolete > 0 or not is_same then
       table.insert(obsolete, group.new_resource(former))
     end
@@ -330,7 +332,7 @@ local function is_run_by_flip(resource: Resource): boolean
   local all: { { Definition } } = if resource.is_per_item then { daemon.get("definitions") } else daemon.get_all("definitions")
   for _, definitions in all do
     for _, definition in definitions do
-      if is_equal(definition.spec, resource.definition.spec, PASSIVE_KEYS) then
+      if is_equal(definition.spec, resource.definition.spec, daemon.passive_keys()) then
         return true
       end
     end
@@ -521,8 +523,8 @@ local function script(keys: { string }, single: (name: string, config: Settings)
       -- Released configs of the other variants may do this, on servers that their items do not share.
       local resources: { Resource } = if is_services then group.resources else {}
       for _, resource in resources do
-        local unit = resource.definition.spec.unit
-        unit = if unit and not resource.definition.spec.script then (string.gsub(unit, "%.service$", "")) else nil
+        local spec = resource.definition.spec
+        local unit = if kind_of(spec) == systemd_unit then (string.gsub(spec.unit, "%.service$", "")) else nil
         if unit and item_of_unit[unit] then
           return false, `item {item.name}: the unit {unit} belongs to {item_of_unit[unit]} already, and would run twice`
         elseif unit then

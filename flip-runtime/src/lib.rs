@@ -20,3 +20,5 @@ pub mod log;
 pub mod net;
 pub mod os;
 pub mod state;
+#[doc(hidden)]
+pub mod text_file;

@@ -1,25 +1,24 @@
 //! Connects the command line's client to a daemon over TCP (`--api URL`), with a token and TLS.
 
 use std::fmt;
-use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
-use flip_systems::internal::tls::describe_pem_error;
+use flip_runtime::text_file::{self, MAX_SECRET_BYTES};
 use flip_systems::internal::{tcp, tls};
 use hyper::Uri;
 use hyper::header::HeaderValue;
 use rustls::ClientConfig;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{PrivateKeyDer, ServerName};
+use rustls::pki_types::ServerName;
 use tokio_rustls::TlsConnector;
+use zeroize::Zeroizing;
 
 use super::{Connection, with_timeout};
 use crate::cli::ClientArgs;
+use crate::shared::api::has_token;
 use crate::shared::certificates::read_certificates;
-use crate::shared::secret_file::{self, MAX_TOKEN_FILE_BYTES};
 
 /// The time limit for the TCP handshake, and again for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -85,10 +84,10 @@ impl TcpTarget {
 /// Reads the first token of a file, as a header.
 fn read_token(file: &Path) -> Result<HeaderValue> {
     let shown = file.display();
-    let text = File::open(file)
-        .and_then(|open| secret_file::read(open, MAX_TOKEN_FILE_BYTES))
+    let text = text_file::open(file, MAX_SECRET_BYTES)
+        .map(Zeroizing::new)
         .with_context(|| format!("cannot read the token in {shown}"))?;
-    let line = text.lines().find(|line| !line.trim().is_empty() && !line.starts_with('#'));
+    let line = text.lines().find(|line| has_token(line));
     // As in the daemon's own file, a name may come before the token.
     let token = line.and_then(|line| line.split_whitespace().last());
     let token = token.with_context(|| format!("no token found in {shown}"))?;
@@ -117,9 +116,8 @@ fn tls_client_config(ca: Option<&Path>, client_cert: Option<&Path>) -> Result<Cl
         .with_custom_certificate_verifier(verifier);
     let Some(client_cert) = client_cert else { return Ok(builder.with_no_client_auth()) };
 
-    let key = PrivateKeyDer::from_pem_file(client_cert).map_err(|error| {
-        anyhow!("cannot use the private key in {}: {}", client_cert.display(), describe_pem_error(&error))
-    })?;
+    let key = tls::read_private_key(client_cert)
+        .map_err(|error| anyhow!("cannot use the private key in {}: {error}", client_cert.display()))?;
     builder
         .with_client_auth_cert(read_certificates(client_cert)?, key)
         .with_context(|| format!("cannot use the certificate in {}", client_cert.display()))

@@ -1,14 +1,14 @@
 //! The files to import: their text, and the tool that each belongs to.
 
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use flip_runtime::text_file;
 
 use crate::cli::ImportSource;
 
 /// A larger file is no configuration.
-const MAX_FILE_BYTES: u64 = 4 << 20;
+const MAX_FILE_BYTES: usize = 4 << 20;
 
 /// A file and its text.
 #[derive(Clone, Debug)]
@@ -24,18 +24,9 @@ impl SourceFile {
     ///
     /// The file cannot be read, is no text, or is too large.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
-        let name = path.display();
-        let mut bytes = Vec::new();
-        let cannot_read = || format!("cannot read {name}");
-        let file = std::fs::File::open(path).with_context(cannot_read)?;
-        file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).with_context(cannot_read)?;
-
-        if bytes.len() as u64 > MAX_FILE_BYTES {
-            bail!("{name} is larger than {} MiB: expected a configuration file", MAX_FILE_BYTES >> 20);
-        }
-
-        let text = decode(&bytes).with_context(cannot_read)?;
-        Ok(Self { path: path.to_owned(), text })
+        let text = text_file::open(path, MAX_FILE_BYTES)
+            .with_context(|| format!("cannot read {}", path.display()))?;
+        Ok(Self { path: path.to_owned(), text: text.replace("\r\n", "\n").replace('\r', "\n") })
     }
 
     /// Guesses the name of the file's server from the path: the file's name or, if that is generic,
@@ -84,23 +75,6 @@ pub fn sanitize_id(text: &str) -> String {
         .collect();
     let id = id.trim_matches(['-', '.']).to_owned();
     if id.is_empty() { "server1".to_owned() } else { id }
-}
-
-/// Returns the text of a file in UTF-8, else in Latin-1, with plain line ends.
-fn decode(bytes: &[u8]) -> anyhow::Result<String> {
-    if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
-        bail!("the file is UTF-16; expected UTF-8 or Latin-1");
-    }
-    if bytes.contains(&0) {
-        bail!("not a text file");
-    }
-
-    let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
-    let text = match std::str::from_utf8(bytes) {
-        Ok(text) => text.to_owned(),
-        Err(_) => bytes.iter().map(|&byte| char::from(byte)).collect(),
-    };
-    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
 /// Returns the tool that all files belong to.

@@ -209,3 +209,10 @@ impl From<RunDeadline> for Deadline {
         Self { until: until_ns.map(Time::from_nanos), lease: Duration::from_millis(lease_ms) }
     }
 }
+
+/// Returns whether a line of a token file is neither blank nor a comment.
+pub fn has_token(line: &str) -> bool {
+    // Files that were joined have a byte order mark in the middle.
+    let line = line.trim_start_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
+    !line.is_empty() && !line.starts_with('#')
+}

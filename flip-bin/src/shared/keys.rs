@@ -5,14 +5,14 @@ use std::path::Path;
 
 use anyhow::{Context, anyhow};
 use flip_core::config::ClusterKey;
+use flip_runtime::text_file;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, Zeroizing};
 
 use super::new_file::{self, Readers};
-use super::secret_file;
 
 /// The largest key file, in bytes.
-const MAX_KEY_FILE_BYTES: u64 = 4096;
+const MAX_KEY_FILE_BYTES: usize = 4096;
 
 /// The placeholder in a request for the key in the daemon's config file.
 pub const KEY_FROM_CONFIG: &str = "config";
@@ -109,12 +109,16 @@ pub fn write(file: &Path, key: &HexKey) -> anyhow::Result<()> {
 
 /// Reads the key from a file, or from standard input for `-`.
 pub fn read(file: &Path) -> anyhow::Result<HexKey> {
-    let text = if file == Path::new("-") {
-        secret_file::read(io::stdin(), MAX_KEY_FILE_BYTES)
+    // To a daemon, a byte order mark is a part of the key. So it must not be dropped here.
+    let bytes = if file == Path::new("-") {
+        text_file::read_bytes(io::stdin(), MAX_KEY_FILE_BYTES)
     } else {
-        std::fs::File::open(file).and_then(|open| secret_file::read(open, MAX_KEY_FILE_BYTES))
+        std::fs::File::open(file).and_then(|open| text_file::read_bytes(open, MAX_KEY_FILE_BYTES))
     };
-    let text = text.with_context(|| format!("cannot read the key in {}", file.display()))?;
+    let cannot_read = || format!("cannot read the key in {}", file.display());
+    let bytes = Zeroizing::new(bytes.with_context(cannot_read)?);
+
+    let text = str::from_utf8(&bytes).with_context(cannot_read)?;
     let key = HexKey::try_from(text.trim().to_owned());
     key.map_err(|error| anyhow!("{}: {error}", file.display()))
 }

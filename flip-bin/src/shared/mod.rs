@@ -11,7 +11,6 @@ pub(crate) mod lint;
 pub mod new_file;
 pub mod outcome;
 pub mod programs;
-pub mod secret_file;
 pub mod service;
 pub mod status_queries;
 

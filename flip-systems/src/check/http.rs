@@ -5,6 +5,7 @@ use std::sync::Arc;
 use flip_core::CheckFault;
 use flip_core::config::checks::{CheckEndpoint, CheckTls, HttpCheck};
 use flip_core::internal::text::one_line;
+use flip_runtime::text_file::{self, MAX_SECRET_BYTES};
 use hyper::Response;
 use hyper::header::{HeaderValue, USER_AGENT};
 use rustls::ClientConfig;
@@ -63,7 +64,7 @@ pub(super) async fn probe(check: &HttpCheck, tests_a_role: bool) -> Result<(), C
 
 async fn read_token(file: String) -> Result<String, CheckFault> {
     let token = run_blocking(move || {
-        std::fs::read_to_string(&file).map_err(|error| format!("cannot read {file}: {error}"))
+        text_file::open(&file, MAX_SECRET_BYTES).map_err(|error| format!("cannot read {file}: {error}"))
     });
     token.await?.map_err(CheckFault::NotAsked)
 }

@@ -15,7 +15,6 @@ mod scripts;
 mod secrets;
 
 use std::fmt;
-use std::io::Read as _;
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 
@@ -24,6 +23,7 @@ use flip_core::config::{
     self, ClusterKey, Config, ConfigProblem, ConfigSource, ScriptNames, SeedAddress, Severity,
 };
 use flip_runtime::internal::source_address;
+use flip_runtime::text_file;
 use serde_json::{Map, Value};
 
 #[doc(hidden)]
@@ -345,23 +345,8 @@ fn script_names(text: &str, native: &[String]) -> ScriptNames {
 /// # Errors
 /// When it cannot be read, is too large or is not UTF-8: one line for the operator.
 pub fn read_text(path: &Path) -> Result<String, String> {
-    let file = path.display();
-    let limit = config::bounds::FILE_BYTES;
-
-    // One byte beyond the limit is enough to notice a file that is too large.
-    let mut bytes = Vec::new();
-    std::fs::File::open(path)
-        .and_then(|open| open.take(limit as u64 + 1).read_to_end(&mut bytes))
-        .map_err(|error| format!("cannot read the config {file}: {error}"))?;
-    if bytes.len() > limit {
-        return Err(format!("the config {file} is too large: expected at most {limit} bytes"));
-    }
-
-    String::from_utf8(bytes).map_err(|error| {
-        let at = error.utf8_error().valid_up_to();
-        let line = error.as_bytes()[..at].iter().filter(|byte| **byte == b'\n').count() + 1;
-        format!("{file}:{line}: invalid UTF-8 at byte {at}; save the file as UTF-8")
-    })
+    text_file::open(path, config::bounds::FILE_BYTES)
+        .map_err(|error| format!("cannot read the config {}: {error}", path.display()))
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use flip_runtime::os::lock;
+use flip_runtime::text_file;
 use mlua::StdLib;
 use mlua::chunk::Compiler;
 
@@ -81,7 +82,8 @@ impl Script {
     /// # Errors
     /// One line for the operator, with file and line.
     pub fn compile(name: &str, file: &str, text: &[u8]) -> Result<Self, String> {
-        Self::compile_with(name, decode(file.to_owned(), text)?, &|_| Ok(None))
+        let text = text_file::read(text, MAX_SCRIPT_BYTES).map_err(|error| format!("{file}: {error}"))?;
+        Self::compile_with(name, Source { file: file.to_owned(), text }, &|_| Ok(None))
     }
 
     pub(super) fn compile_with(name: &str, source: Source, read: SourceReader<'_>) -> Result<Self, String> {
@@ -190,20 +192,6 @@ impl Script {
             Form::Functions(_) => self.has_function(hook.name()),
         }
     }
-}
-
-fn decode(file: String, text: &[u8]) -> Result<Source, String> {
-    if text.len() > MAX_SCRIPT_BYTES {
-        return Err(format!("{file}: the script is too large (more than {MAX_SCRIPT_BYTES} bytes)"));
-    }
-
-    let text = std::str::from_utf8(text).map_err(|error| {
-        let line = text[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1;
-        format!("{file}:{line}: not UTF-8; expected Lua source code, not bytecode")
-    })?;
-
-    // Some editors begin a file with a byte order mark.
-    Ok(Source { text: text.trim_start_matches('\u{feff}').to_owned(), file })
 }
 
 /// Most scripts share the built-in modules, so each of those is compiled only once.
@@ -340,6 +328,6 @@ mod tests {
         let error = Script::compile("x", "scripts/x.lua", b"local a = 1\nlocal = 2\n").unwrap_err();
         assert!(error.starts_with("scripts/x.lua:2: "), "{error}");
         let error = Script::compile("x", "scripts/x.lua", b"local a = 1\n\xff").unwrap_err();
-        assert!(error.starts_with("scripts/x.lua:2: not UTF-8"), "{error}");
+        assert!(error.starts_with("scripts/x.lua: line 2 is not UTF-8"), "{error}");
     }
 }

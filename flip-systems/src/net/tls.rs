@@ -5,8 +5,10 @@ mod certificate;
 mod verifiers;
 
 use std::io;
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+use flip_runtime::text_file;
 use rustls::CertificateError::NotValidForNameContext;
 use rustls::Error::InvalidCertificate;
 use rustls::client::danger::ServerCertVerifier;
@@ -21,6 +23,9 @@ use tokio_rustls::client::TlsStream;
 
 use self::verifiers::{AcceptAnyVerifier, CertificateRejection, TrustStoreVerifier};
 use crate::linux::privileges::why_unreadable;
+
+/// The limit for a PEM file. A bundle of all public authorities has 200 KiB.
+const MAX_PEM_BYTES: usize = 16 << 20;
 
 /// The certificates to accept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,12 +64,9 @@ pub(crate) fn with_identity(
 ) -> Result<ClientConfig, String> {
     let Some([certificate, key]) = identity else { return Ok(client) };
 
-    let chain: Vec<_> =
-        CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect).map_err(|error| {
-            format!("cannot use the certificate {certificate}: {}", describe_pem_error(&error))
-        })?;
-    let private_key = PrivateKeyDer::from_pem_file(key)
-        .map_err(|error| format!("cannot use the key {key}: {}", describe_pem_error(&error)))?;
+    let chain = read_certificates(certificate)
+        .map_err(|error| format!("cannot use the certificate {certificate}: {error}"))?;
+    let private_key = read_private_key(key).map_err(|error| format!("cannot use the key {key}: {error}"))?;
     let certified_key = CertifiedKey::from_der(chain, private_key, &provider())
         .map_err(|error| format!("cannot use the key {key}: {error}"))?;
 
@@ -164,8 +166,30 @@ fn cached_host_verifier() -> Option<Arc<dyn ServerCertVerifier>> {
 }
 
 fn file_verifier(file: &str) -> Result<Arc<dyn ServerCertVerifier>, String> {
-    let parsed = CertificateDer::pem_file_iter(file).and_then(Iterator::collect);
-    verifier(parsed.map_err(|error| describe_pem_error(&error))?)
+    verifier(read_certificates(file)?)
+}
+
+/// Returns all certificates of a PEM file.
+///
+/// # Errors
+/// Why the file cannot be used.
+#[doc(hidden)]
+pub fn read_certificates(file: impl AsRef<Path>) -> Result<Vec<CertificateDer<'static>>, String> {
+    read_pem(file.as_ref(), |text| CertificateDer::pem_slice_iter(text).collect())
+}
+
+/// Returns the first private key of a PEM file.
+///
+/// # Errors
+/// Why the file cannot be used.
+#[doc(hidden)]
+pub fn read_private_key(file: impl AsRef<Path>) -> Result<PrivateKeyDer<'static>, String> {
+    read_pem(file.as_ref(), PrivateKeyDer::from_pem_slice)
+}
+
+fn read_pem<T>(file: &Path, parse: impl Fn(&[u8]) -> Result<T, pem::Error>) -> Result<T, String> {
+    let text = text_file::open(file, MAX_PEM_BYTES).map_err(pem::Error::Io);
+    text.and_then(|text| parse(text.as_bytes())).map_err(|error| describe_pem_error(&error))
 }
 
 /// Describes why a PEM file cannot be used. The parser's own messages quote the file, which may

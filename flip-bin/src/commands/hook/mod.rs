@@ -8,8 +8,7 @@
 mod sandbox;
 mod standalone;
 
-use std::fs::File;
-use std::io::{self, Read as _, Write};
+use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -21,6 +20,7 @@ use flip_core::event::Reason;
 use flip_core::id::{CheckRef, ItemRef};
 use flip_core::io::CheckCall;
 use flip_core::{Change, HookAction, HookCall, Lifetime, PostCall};
+use flip_runtime::text_file;
 use flip_systems::check::Checks;
 use flip_systems::flip::files::{ConfigBundle, UnlistedHost};
 use flip_systems::internal::{Secrets, Systems, UnitSandbox};
@@ -130,10 +130,7 @@ fn read_recording(path: &Path) -> anyhow::Result<Recording> {
 }
 
 fn parse_recording_file(path: &Path) -> anyhow::Result<Recording> {
-    let mut text = String::new();
-    File::open(path)?.take(MAX_RECORDING_BYTES as u64 + 1).read_to_string(&mut text)?;
-    anyhow::ensure!(text.len() <= MAX_RECORDING_BYTES, "it exceeds {} MiB", MAX_RECORDING_BYTES >> 20);
-    Ok(Recording::parse(&text)?)
+    Ok(Recording::parse(&text_file::open(path, MAX_RECORDING_BYTES)?)?)
 }
 
 /// Returns the settings that a script gets. Their names tell which ones are secrets.

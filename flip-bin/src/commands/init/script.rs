@@ -1,10 +1,11 @@
 //! The script of `flip init --script`: the user's own, or one to begin with.
 
-use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
+use flip_runtime::text_file;
+use flip_systems::lua::limits::MAX_SCRIPT_BYTES;
 
 use crate::cli::ScriptArg;
 
@@ -51,7 +52,7 @@ impl NewScript {
 }
 
 fn read_if_present(path: &Path) -> Result<Option<String>> {
-    match fs::read_to_string(path) {
+    match text_file::open(path, MAX_SCRIPT_BYTES) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         read => read.map(Some).with_context(|| format!("cannot read {}", path.display())),
     }

@@ -14,17 +14,16 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD as BASE64;
 use flip_core::config::{AdminConfig, AdminTls};
 use flip_core::hint::shell_path;
-use flip_systems::internal::tls::describe_pem_error;
-use rustls::pki_types::PrivateKeyDer;
-use rustls::pki_types::pem::PemObject as _;
+use flip_runtime::text_file::{self, MAX_SECRET_BYTES};
+use flip_systems::internal::tls::read_private_key;
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
 use super::readers::Redact;
+use crate::shared::api::has_token;
 use crate::shared::certificates::read_certificates;
-use crate::shared::secret_file::{self, MAX_TOKEN_FILE_BYTES};
 
 /// The shortest token. A shorter one could be guessed.
 const MIN_TOKEN_LEN: usize = 16;
@@ -251,13 +250,14 @@ fn read_tokens(path: &Path, role: ClientRole) -> anyhow::Result<Vec<ApiToken>> {
         bail!("token file {shown} is world-accessible (mode {mode:03o}); run: chmod 600 {quoted}");
     }
 
-    let text = secret_file::read(file, MAX_TOKEN_FILE_BYTES)
+    let text = text_file::read(file, MAX_SECRET_BYTES)
+        .map(Zeroizing::new)
         .with_context(|| format!("cannot read the tokens in {shown}"))?;
 
     let default_name = if role == ClientRole::Admin { "admin" } else { "read" };
     let mut tokens = Vec::new();
     for (line, number) in text.lines().zip(1_usize..) {
-        if line.trim().is_empty() || line.starts_with('#') {
+        if !has_token(line) {
             continue;
         }
 
@@ -287,9 +287,8 @@ fn tls_server_config(tls: &AdminTls, dir: &Path) -> anyhow::Result<ServerConfig>
     let cert = dir.join(&tls.cert);
     let chain = read_certificates(&cert)?;
     let key = dir.join(&tls.key);
-    let private = PrivateKeyDer::from_pem_file(&key).map_err(|error| {
-        anyhow::anyhow!("cannot use the private key in {}: {}", key.display(), describe_pem_error(&error))
-    })?;
+    let private = read_private_key(&key)
+        .map_err(|error| anyhow::anyhow!("cannot use the private key in {}: {error}", key.display()))?;
 
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&rustls::version::TLS13])?;

@@ -55,7 +55,7 @@ fn each_example_becomes_its_config() {
 }
 
 #[test]
-fn the_encoding_and_the_line_ends_do_not_matter() {
+fn line_ends_do_not_matter_and_another_encoding_is_refused() {
     let text = std::fs::read_to_string(examples().join("two-hosts/scripts/shop.inc")).unwrap()
         + "vrrp_instance a { # caf\u{e9}\n interface eth0\n virtual_ipaddress {\n 10.0.0.9\n }\n}\n";
     let import = |bytes: &[u8]| {
@@ -69,10 +69,12 @@ fn the_encoding_and_the_line_ends_do_not_matter() {
         ("Windows", text.replace('\n', "\r\n").into_bytes()),
         ("a byte-order mark", format!("\u{feff}{text}").into_bytes()),
         ("tabs", text.replace(' ', "\t").into_bytes()),
-        ("Latin-1", latin_1),
     ] {
         assert_eq!(import(&bytes), expected, "{what}");
     }
+
+    let line = text.lines().position(|line| !line.is_ascii()).unwrap() + 1;
+    import_bytes("a.conf", &latin_1).exits(2).warns(&format!("line {line} is not UTF-8"));
 }
 
 #[test]
@@ -80,7 +82,7 @@ fn what_is_no_config_is_refused() {
     for (bytes, error) in [
         (&b""[..], "error: a.conf is empty"),
         (b"hello\n", "error: a.conf: not recognized as a config of keepalived"),
-        (b"\0\x01", "error: cannot read a.conf: not a text file"),
+        (b"\0\x01", "error: cannot read a.conf: line 1 is not UTF-8 text"),
         (b"{ vips: [\n 1 2] }", "error: a.conf:2: Expected comma"),
         (b"VirtualInterfaces {\n eth0:10.0.0.9/24\n", "error: a.conf:1: this `{` is never closed"),
         (b"include a.conf\n", "error: a.conf:1: includes are nested more than"),

@@ -157,5 +157,5 @@ fn no_program_runs_with_recorded_answers() {
 
     run_with(&script, 2028, HOOKS, &["hook", "run", "job", "alive", "x", "--answers", "/dev/zero"])
         .exits(2)
-        .says("it exceeds 32 MiB");
+        .says("the file is too large");
 }

@@ -33,6 +33,19 @@ fn readers_do_not_use_up_the_streams_of_admins() {
 
 #[test]
 #[ignore = "system"]
+fn a_byte_order_mark_revives_no_token_that_is_commented_out() {
+    let one = One::with_tokens();
+    let revoked = "revoked-revoked-revoked";
+    let tokens = format!("\u{feff}#bob {revoked}\r\nann {ADMIN}\r\n");
+    crate::support::one::secret(one.local.state_dir(), "token", &tokens);
+    assert!(one.local.command_about(0, &["reload"]).status().unwrap().success());
+
+    let drain = |token: &str| one.tcp("POST", "/v1/drain/a", &[("Flip-Token", token)]).code;
+    assert_eq!([drain(revoked), drain(ADMIN)], [403, 200]);
+}
+
+#[test]
+#[ignore = "system"]
 fn busy_connections_of_readers_make_room_for_an_admin_and_streams_stay() {
     let one = One::with_tokens();
     let (mut stream, _) = open(by_tcp(one.port), "/v1/events", &[("Flip-Token", READ)]);

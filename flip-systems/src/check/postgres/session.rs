@@ -11,6 +11,7 @@ use std::time::Duration;
 use flip_core::CheckFault;
 use flip_core::config::checks::DatabaseLogin;
 use flip_runtime::os::describe_os_error;
+use flip_runtime::text_file::{self, MAX_SECRET_BYTES};
 use tokio::task::JoinSet;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{CancelToken, Client, Config, NoTls, SimpleQueryMessage, SimpleQueryRow};
@@ -60,7 +61,7 @@ impl PostgresSession {
         config.user(&login.user).dbname(&login.database).application_name("flip");
         if let Some(file) = &login.password_file {
             let path = file.clone();
-            let content = run_blocking(move || std::fs::read(path)).await?;
+            let content = run_blocking(move || text_file::open(path, MAX_SECRET_BYTES)).await?;
             let password = content.map_err(|error| {
                 format!("cannot read the password file {file}: {}", why_unreadable(&error))
             })?;

@@ -280,6 +280,7 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLo
         "write" if context.shared.replay().is_some() => create_replay_stub(lua, name, context),
         "write" => async_function(lua, context, os::write),
         "read" => async_function(lua, context, os::read),
+        "read_text" => async_function(lua, context, os::read_text),
         "exec" => async_function(lua, context, exec::exec),
         "http" => async_function(lua, context, http::send),
         "try_http" => async_function(lua, context, http::try_send),

@@ -3,12 +3,13 @@
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata};
 use std::hash::{BuildHasher as _, RandomState};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Write as _};
 use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::Path;
 use std::sync::Arc;
 
+use flip_runtime::text_file;
 use mlua::{BString, Lua, LuaString, Value};
 
 use super::arguments::bytes;
@@ -24,29 +25,34 @@ pub(super) fn env(lua: &Lua, name: &Value, context: &ApiContext) -> ApiResult<Op
 }
 
 pub(super) async fn read(context: Arc<ApiContext>, name: Value) -> ApiResult<BString> {
+    read_with(context, name, text_file::read_bytes).await
+}
+
+/// Like `read`, for the files with secrets that flip's own modules read.
+pub(super) async fn read_text(context: Arc<ApiContext>, name: Value) -> ApiResult<BString> {
+    read_with(context, name, |file, limit| text_file::read(file, limit).map(String::into_bytes)).await
+}
+
+async fn read_with(
+    context: Arc<ApiContext>,
+    name: Value,
+    read: fn(File, usize) -> io::Result<Vec<u8>>,
+) -> ApiResult<BString> {
     let path = context.shared.resolve_path(OsString::from_vec(bytes("read", &name)?).into());
-    let reader = tokio::task::spawn_blocking(move || read_regular_file(&path));
+    let reader = tokio::task::spawn_blocking(move || {
+        let content = open_regular_file(&path).and_then(|file| read(file, MAX_TEXT_BYTES));
+        content.map_err(|error| format!("read: {}: {error}", path.display()))
+    });
     let content = reader.await.map_err(|error| format!("read: {error}"))??;
 
     context.note_secret(&content);
     Ok(BString::from(content))
 }
 
-fn read_regular_file(path: &Path) -> ApiResult<Vec<u8>> {
-    let failed = |error: io::Error| format!("read: {}: {error}", path.display());
-
+fn open_regular_file(path: &Path) -> io::Result<File> {
     // It is opened without blocking, because a FIFO would occupy the thread forever.
-    let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path).map_err(failed)?;
-    if !file.metadata().map_err(failed)?.is_file() {
-        return Err(format!("read: {} is not a regular file", path.display()));
-    }
-
-    let mut content = Vec::new();
-    file.take(MAX_TEXT_BYTES as u64 + 1).read_to_end(&mut content).map_err(failed)?;
-    if content.len() > MAX_TEXT_BYTES {
-        return Err(format!("read: {} is longer than {MAX_TEXT_BYTES} bytes", path.display()));
-    }
-    Ok(content)
+    let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
+    if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("not a regular file")) }
 }
 
 pub(super) async fn write(context: Arc<ApiContext>, (name, content): (Value, Value)) -> ApiResult<()> {

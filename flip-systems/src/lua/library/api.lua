@@ -52,15 +52,16 @@ end
 function api.secret(config: Settings, name: string, variable: string?): string
   local file = config[name .. "_file"]
   local value = config[name]
+  -- These functions are not for other scripts.
+  local daemon = flip :: any
   if file then
-    value = string.match(flip.read(file), "^%s*(.-)%s*$")
+    value = string.match(daemon.read_text(file), "^%s*(.-)%s*$")
   elseif not value and variable then
     value = flip.env(variable)
   end
   local secret = api.need({ [name] = value }, name)
 
-  -- `flip hook run` keeps it out of its output. This function is not for other scripts.
-  local daemon = flip :: any
+  -- `flip hook run` keeps it out of its output.
   daemon.note_secret(tostring(secret))
   return secret
 end

@@ -134,7 +134,7 @@ local function keys_of_profile(profile: string): Keys
   local file = flip.env("AWS_SHARED_CREDENTIALS_FILE") or `{flip.env("HOME") or "/root"}/.aws/credentials`
   local section: string? = nil
   local values: any = {}
-  for _, line in string.split(flip.read(file), "\n") do
+  for _, line in string.split((flip :: any).read_text(file), "\n") do
     section = string.match(line, "^%s*%[%s*(.-)%s*%]") or section
     local key, value = string.match(line, "^%s*([%w_]+)%s*=%s*(.-)%s*$")
     if key and value and section == profile then

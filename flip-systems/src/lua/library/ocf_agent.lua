@@ -103,7 +103,8 @@ local function environment(agent: Agent, action: string, timeout: number, interv
   end
 
   for name, value in (agent.spec.params or {}) :: Settings do
-    local text = if type(value) == "table" then string.gsub(flip.read((value :: any).file), "%s+$", "") else value
+    local file = if type(value) == "table" then (value :: any).file else nil
+    local text = if file then string.gsub((flip :: any).read_text(file), "%s+$", "") else value
     env[`OCF_RESKEY_{name}`] = tostring(text)
   end
   for name, value in (agent.spec.env or {}) :: Settings do

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::{DirEntry, File};
-use std::io::{self, Read};
+use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
@@ -11,8 +11,9 @@ use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
 use flip_core::internal::without_arguments;
+use flip_runtime::text_file;
 
-use super::{Script, decode};
+use super::Script;
 use crate::lua::library::Source;
 use crate::lua::limits::{self, MAX_SCRIPT_BYTES};
 use crate::process::trust;
@@ -91,11 +92,11 @@ fn read_source(dir: &Path, name: &str) -> Result<Option<Source>, String> {
     if let Some(why) = trust::refusal(&path) {
         return Err(why);
     }
-    decode(file, &text).map(Some)
+    Ok(Some(Source { file, text }))
 }
 
 /// Reads a file that really is in `dir`: the kernel itself refuses links that point out of it.
-fn read_beneath(dir: &Path, name: &str) -> io::Result<Vec<u8>> {
+fn read_beneath(dir: &Path, name: &str) -> io::Result<String> {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC;
     let dir = rustix::fs::openat(CWD, dir_or_cwd(dir), flags | OFlags::DIRECTORY, Mode::empty())?;
 
@@ -113,11 +114,7 @@ fn read_beneath(dir: &Path, name: &str) -> io::Result<Vec<u8>> {
     if !file.metadata()?.is_file() {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
     }
-
-    let mut text = Vec::new();
-    // The extra byte lets `decode` notice that the script is too large.
-    file.take(MAX_SCRIPT_BYTES as u64 + 1).read_to_end(&mut text)?;
-    Ok(text)
+    text_file::read(file, MAX_SCRIPT_BYTES)
 }
 
 /// Opens a file of a directory without openat2. A link is accepted if its target is beneath the

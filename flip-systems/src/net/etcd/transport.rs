@@ -8,6 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use flip_core::internal::Secret;
 use flip_core::internal::text::one_line;
+use flip_runtime::text_file::{self, MAX_SECRET_BYTES};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -72,7 +73,7 @@ impl Etcd {
             return Err("no etcd user is configured".to_owned());
         };
         let path = file.clone();
-        let content = tokio::task::spawn_blocking(|| std::fs::read_to_string(path)).await;
+        let content = tokio::task::spawn_blocking(|| text_file::open(path, MAX_SECRET_BYTES)).await;
         let content = content.map_err(|error| error.to_string())?;
         let password = content.map_err(|error| format!("cannot read the password file {file}: {error}"))?;
         let password = password.trim_end_matches(['\r', '\n']);

@@ -210,8 +210,9 @@ const API: &[(&str, &str, &str)] = &[
 ];
 
 /// Native functions that only the prelude and flip's own modules call.
-const INTERNAL: [&str; 8] = [
+const INTERNAL: [&str; 9] = [
     "note_secret",
+    "read_text",
     "string_find",
     "string_split",
     "load_module",

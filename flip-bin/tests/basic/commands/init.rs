@@ -166,6 +166,18 @@ fn a_script_of_the_user_is_copied_and_replaces_none() {
 }
 
 #[test]
+fn a_script_writes_beside_the_config_whatever_the_working_directory_has() {
+    let dir = tempfile::tempdir().unwrap();
+    let script = "return { alive = function() flip.write('note', 'new') end, down = print }";
+    fs::write(dir.path().join("job.lua"), script).unwrap();
+    fs::write(dir.path().join("note"), "old").unwrap();
+    init(dir.path(), "--script job.lua").ok();
+
+    run(dir.path(), "hook run -c etc/cluster.json --id a --state-dir state job alive example").ok();
+    assert_eq!([read(dir.path(), "note"), read(dir.path(), "../note")], ["new", "old"]);
+}
+
+#[test]
 fn a_program_that_a_script_ignores_is_shown() {
     let dir = tempfile::tempdir().unwrap();
     let script = r#"

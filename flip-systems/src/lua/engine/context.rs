@@ -196,16 +196,9 @@ impl EngineContext {
         self.recording.get().map(Arc::as_ref).filter(|recording| recording.is_replay())
     }
 
-    /// Resolves a relative path against the directory of the config. A path that exists only in the
-    /// working directory stays as it is, because earlier releases looked there.
+    /// Resolves a relative path against the directory of the config.
     pub(in crate::lua) fn resolve_path(&self, path: PathBuf) -> PathBuf {
-        let Some(dir) = &self.config_dir else { return path };
-        if path.is_absolute() {
-            return path;
-        }
-
-        let beside_config = dir.join(&path);
-        if !beside_config.exists() && path.exists() { path } else { beside_config }
+        self.config_dir.as_ref().map(|dir| dir.join(&path)).unwrap_or(path)
     }
 
     /// Creates a new Lua interpreter for one script.

@@ -1,7 +1,7 @@
 //! The log of the daemon and its guard, on standard error: as text, as JSON, or in the journal's format.
 
 use std::fmt;
-use std::io::IsTerminal as _;
+use std::io::{self, IsTerminal as _, Write};
 
 use flip_core::config::{ConfigProblem, LogLevel};
 use tracing::{Event, Subscriber, warn};
@@ -26,7 +26,7 @@ pub fn start(format: LogFormat, level: LogLevel) -> WorkerGuard {
         .lossy(true)
         .buffered_lines_limit(MAX_BUFFERED_LINES)
         .thread_name("flip-log")
-        .finish(std::io::stderr());
+        .finish(OneLine(io::stderr()));
 
     let level = match level {
         LogLevel::Debug => LevelFilter::DEBUG,
@@ -41,7 +41,7 @@ pub fn start(format: LogFormat, level: LogLevel) -> WorkerGuard {
     let ours = ["flip", "flip_core", "flip_systems"].map(|target| (target, level));
     let filter = Targets::new().with_default(level.min(LevelFilter::WARN)).with_targets(ours);
     let registry = tracing_subscriber::registry().with(filter);
-    let colour = std::io::stderr().is_terminal() && !crate::shared::no_color();
+    let colour = io::stderr().is_terminal() && !crate::shared::no_color();
     let layer = tracing_subscriber::fmt::layer().with_target(false).with_ansi(colour).with_writer(writer);
 
     // Only a second call in the same process could fail.
@@ -54,6 +54,23 @@ pub fn start(format: LogFormat, level: LogLevel) -> WorkerGuard {
         LogFormat::Json => registry.with(layer.json().flatten_event(true)).try_init(),
     };
     guard
+}
+
+/// Keeps each record on one line, so that a name in it cannot pass for another record. It gets one
+/// record with each write.
+struct OneLine<W>(W);
+
+impl<W: Write> Write for OneLine<W> {
+    fn write(&mut self, record: &[u8]) -> io::Result<usize> {
+        let text = String::from_utf8_lossy(record);
+        let line = text.trim_end().replace('\n', "\\n").replace('\r', "\\r") + "\n";
+        self.0.write_all(line.as_bytes())?;
+        Ok(record.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
 }
 
 /// Formats lines for the journal.

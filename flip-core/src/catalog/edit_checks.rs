@@ -12,6 +12,7 @@ use super::entry::CatalogKey;
 use super::file::{self, parse_value};
 use super::store::Catalog;
 use crate::base::limits::{MAX_CATALOG_ENTRY_LEN, MAX_CATALOG_NAME_LEN};
+use crate::config::names::validate_item_name;
 use crate::config::{alive_name_in_json, is_ip_in_json, is_user_defined, nearest};
 
 /// Returns the value of a key, or an error if there is none.
@@ -79,6 +80,10 @@ pub(super) fn item_key(catalog: &Catalog, system: &str, value: &Value) -> Result
     let is_ip = is_ip_in_json(system, &settings);
     if let Some(name) = file::item_name(value, is_ip) {
         return Ok(CatalogKey::Item(system.to_owned(), name));
+    }
+
+    if let Some(name) = value.get("name").unwrap_or(value).as_str().filter(|_| !is_ip) {
+        validate_item_name(name).map_err(|why| format!("system {system}: {why}"))?;
     }
 
     let is_range = value.as_str().is_some_and(|text| text.contains('-'));

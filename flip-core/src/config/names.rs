@@ -29,7 +29,7 @@ pub(super) fn name_syntax() -> String {
 }
 
 /// Validates the name of an item.
-fn validate_item_name(name: &str) -> Result<(), String> {
+pub(crate) fn validate_item_name(name: &str) -> Result<(), String> {
     if (1..=bounds::ITEM_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control) {
         return Ok(());
     }

@@ -106,6 +106,7 @@ fn no_log_event_or_error_has_a_secret_or_a_line_of_a_hook() {
 
     fs::write(local.config(), config.to_string()).unwrap();
     assert!(!run(&["item", "add", "script", &json!({"name": "refused", "pw": SECRET}).to_string()]));
+    assert!(!run(&["item", "add", "items", "x\nFORGED"]));
     assert!(run(&["system", "set", "script", &format!("config.pw={SECRET}2")]));
     for words in
         [&["status"][..], &["status", "--json"], &["why", "checked"], &["why", "script"], &["events"]]

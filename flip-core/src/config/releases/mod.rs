@@ -124,8 +124,13 @@ const NEW_SCRIPT_SETTINGS: [(&str, &str, u16); 12] = [
     ("systemd", "stop_timeout", 8),
 ];
 
-/// The highest feature version that any config needs.
-pub(crate) const NEWEST_KEY_VERSION: u16 = 8;
+/// Returns the highest feature version that any config needs.
+pub(crate) fn newest_key_version() -> u16 {
+    let of_keys = NEW_KEYS.iter().chain(&NEW_SCRIPT_SETTINGS).map(|(.., version)| *version);
+    let of_forms = NEW_FORMS.iter().map(|form| form.version);
+    let of_scripts = NEW_SCRIPTS.iter().map(|script| script.version);
+    of_keys.chain(of_forms).chain(of_scripts).fold(SETTINGS_SECTION, u16::max)
+}
 
 /// The feature version that gave each script its own object under `config`.
 const SETTINGS_SECTION: u16 = 5;

@@ -8,7 +8,7 @@ use serde_json::Map;
 use super::admit::TentativeChange;
 use crate::catalog::Catalog;
 use crate::config::key_path::{KeyPath, PathStep};
-use crate::config::releases::{NEWEST_KEY_VERSION, NewKey, new_keys_with_scripts};
+use crate::config::releases::{NewKey, new_keys_with_scripts, newest_key_version};
 use crate::config::scripts::ScriptRules;
 use crate::node::items::base::LowerLayers;
 use crate::report::hint::join_names;
@@ -22,8 +22,9 @@ pub(super) fn check_readable(
     scripts: Option<&dyn ScriptRules>,
 ) -> Result<(), String> {
     let LowerLayers { cx, members, .. } = base;
+    let newest_version = newest_key_version();
     if !change.requests.iter().any(|request| request.requester.is_external() || request.requester.is_join())
-        || !cx.others().any(|server| members.answers_below_version(server, NEWEST_KEY_VERSION))
+        || !cx.others().any(|server| members.answers_below_version(server, newest_version))
     {
         return Ok(());
     }

@@ -78,6 +78,19 @@ fn a_name_waits_until_all_servers_can_read_it() {
 }
 
 #[test]
+fn the_newest_key_waits_until_all_servers_can_read_it() {
+    let mut cluster = TestCluster::with_services(serde_json::json!(["db"]));
+    cluster.run(SECOND * 2);
+    let base = &mut cluster[0].parts.base;
+    base.members.on_feature_version(&mut base.cx, 1, FeatureVersion { level: 8, want: false });
+
+    let change = r#"{"checks": [{"type": "tcp", "port": 5432, "start_period": "1m"}]}"#;
+    let edit = format!(r#"[{{"change_item": {{"system": "services", "item": "db", "change": {change}}}}}]"#);
+    let why = cluster.answer(0, &edit).expect_err("b cannot read it");
+    assert!(why.contains("start_period` requires a newer release on b"), "{why}");
+}
+
+#[test]
 fn forget_after_waits_until_all_servers_can_read_it() {
     let mut cluster = legacy(33, "abc");
     cluster.run(SECOND * 2);

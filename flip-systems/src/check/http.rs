@@ -36,7 +36,7 @@ pub(super) async fn probe(check: &HttpCheck, tests_a_role: bool) -> Result<(), C
         None => http::exchange(stream, request).await,
         Some(tls) => {
             let settings = tls.clone();
-            let config = run_blocking(move || tls_config(&settings)).await??;
+            let config = run_blocking(move || tls_config(&settings)).await?.map_err(CheckFault::NotAsked)?;
             let identity = check.identity.clone();
             let config = run_blocking(move || tls::with_identity(config, identity.as_ref())).await?;
             let config = config.map_err(CheckFault::NotAsked)?;

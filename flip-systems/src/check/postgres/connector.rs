@@ -42,7 +42,7 @@ pub(super) struct PostgresConnector {
 }
 
 impl PostgresConnector {
-    pub(super) async fn new(login: &DatabaseLogin, source: Option<IpAddr>) -> Result<Self, String> {
+    pub(super) async fn new(login: &DatabaseLogin, source: Option<IpAddr>) -> Result<Self, CheckFault> {
         let (name, ca_file) = match &login.tls {
             DatabaseTlsMode::Off => return Ok(Self { login: login.clone(), source, tls: None }),
             DatabaseTlsMode::Prefer | DatabaseTlsMode::Require => (None, None),
@@ -56,7 +56,8 @@ impl PostgresConnector {
             None => tls::client_config(TrustAnchors::AcceptAny),
         });
         let server = tls::server_name(name.unwrap_or(&login.host))?;
-        let tls = PostgresTls { client: Arc::new(client.await??), server, started: Arc::default() };
+        let client = client.await?.map_err(CheckFault::NotAsked)?;
+        let tls = PostgresTls { client: Arc::new(client), server, started: Arc::default() };
         Ok(Self { login: login.clone(), source, tls: Some(tls) })
     }
 

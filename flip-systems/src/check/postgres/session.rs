@@ -5,6 +5,7 @@
 //! which then cancels the running query on the server.
 
 use std::error::Error as _;
+use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use flip_core::config::checks::DatabaseLogin;
 use flip_runtime::os::describe_os_error;
 use flip_runtime::text_file::{self, MAX_SECRET_BYTES};
 use tokio::task::JoinSet;
-use tokio_postgres::error::SqlState;
+use tokio_postgres::error::{DbError, SqlState};
 use tokio_postgres::{CancelToken, Client, Config, NoTls, SimpleQueryMessage, SimpleQueryRow};
 
 use super::connector::PostgresConnector;
@@ -25,6 +26,11 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long closing a session may take. It only waits for room in the socket's buffer.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// pgbouncer has one SQLSTATE for all errors, also for a database that is down. So only these words
+/// tell a refused login.
+const PGBOUNCER_REFUSALS: [&str; 5] =
+    ["authentication failed", "no such user", "login rejected", "not allowed", "no more connections allowed"];
 
 /// A session for one run of a check. Dropping it closes the connection and cancels its query.
 pub(super) struct PostgresSession {
@@ -63,7 +69,10 @@ impl PostgresSession {
             let path = file.clone();
             let content = run_blocking(move || text_file::open(path, MAX_SECRET_BYTES)).await?;
             let password = content.map_err(|error| {
-                format!("cannot read the password file {file}: {}", why_unreadable(&error))
+                CheckFault::NotAsked(format!(
+                    "cannot read the password file {file}: {}",
+                    why_unreadable(&error)
+                ))
             })?;
             config.password(password.trim_ascii());
         }
@@ -133,16 +142,22 @@ fn join_login_errors(with_tls: String, without_tls: &str) -> String {
 /// Returns the fault for an error of the client. A server that only refuses the check may still
 /// work for its real clients, so a refusal is inconclusive (`NotAsked`) rather than a failure.
 fn classify(error: &tokio_postgres::Error) -> CheckFault {
-    if error.code().is_some_and(is_refusal) {
-        CheckFault::NotAsked(describe(error))
-    } else {
-        CheckFault::Failed(describe(error))
-    }
+    let is_inconclusive = match (error.as_db_error(), error.source()) {
+        (Some(answer), _) => is_refusal(answer),
+        // A cause other than the connection is the client's own: it lacks the password, or the
+        // method of login, for which the server asks.
+        (None, cause) => cause.is_some_and(|cause| !cause.is::<io::Error>()),
+    };
+    if is_inconclusive { CheckFault::NotAsked(describe(error)) } else { CheckFault::Failed(describe(error)) }
 }
 
 /// Returns whether the server is at its connection limit, or refuses the check's login (SQLSTATE
 /// class 28) or rights.
-fn is_refusal(state: &SqlState) -> bool {
+fn is_refusal(answer: &DbError) -> bool {
+    let state = answer.code();
+    if *state == SqlState::PROTOCOL_VIOLATION {
+        return PGBOUNCER_REFUSALS.iter().any(|words| answer.message().contains(words));
+    }
     state.code().starts_with("28")
         || [SqlState::TOO_MANY_CONNECTIONS, SqlState::INSUFFICIENT_PRIVILEGE].contains(state)
 }

@@ -59,6 +59,7 @@ const CALL: CheckCall = CheckCall {
     check: CheckRef { system: 0, item: None, check: 0 },
     timeout: Duration::from_millis(1000),
 };
+const PATIENT_CALL: CheckCall = CheckCall { timeout: Duration::from_secs(15), ..CALL };
 
 async fn run(kind: CheckKind) -> Result<(), String> {
     Checks::new(config(kind), None).unwrap().run(CALL).await
@@ -66,8 +67,7 @@ async fn run(kind: CheckKind) -> Result<(), String> {
 
 /// Like [`run`], with enough time for a busy machine.
 async fn run_patiently(kind: CheckKind) -> Result<(), String> {
-    let call = CheckCall { timeout: Duration::from_secs(15), ..CALL };
-    Checks::new(config(kind), None).unwrap().run(call).await
+    Checks::new(config(kind), None).unwrap().run(PATIENT_CALL).await
 }
 
 fn local(port: u16) -> CheckEndpoint {

@@ -5,11 +5,12 @@ mod servers;
 
 use std::path::Path;
 
+use flip_core::CheckFault;
 use flip_core::config::CheckKind;
 use flip_core::config::checks::{DatabaseLogin, DatabaseTlsMode, PostgresRole};
 use servers::{POOLER, Pooler, Postgres, shell};
 
-use super::{on_runtime, run_patiently as run};
+use super::{Checks, PATIENT_CALL, config, on_runtime, run_patiently as run};
 
 fn login(server: &Postgres, tls: DatabaseTlsMode) -> DatabaseLogin {
     DatabaseLogin {
@@ -140,6 +141,24 @@ fn checks_leave_nothing_in_the_log_of_a_database() {
     expect("a pooler", check, None);
     while !pooler.log().contains("closing because: client close request") {
         assert!(!pooler.log().contains("client unexpected eof"), "{}", pooler.log());
+    }
+}
+
+#[test]
+#[ignore = "interop"]
+fn a_check_that_lacks_its_password_says_nothing_about_the_database() {
+    let mut server = Postgres::new("host postgres all 0.0.0.0/0 trust\nhost all all 0.0.0.0/0 scram-sha-256");
+    server.start(&[]);
+    let guarded = DatabaseLogin { database: "template1".into(), ..login(&server, DatabaseTlsMode::Off) };
+    let with_lost_file = DatabaseLogin { password_file: Some("/nonexistent".into()), ..guarded.clone() };
+    let at_closed_port = DatabaseLogin { port: 1, ..guarded.clone() };
+
+    for (login, is_inconclusive) in [(guarded, true), (with_lost_file, true), (at_closed_port, false)] {
+        on_runtime(async {
+            let checks = Checks::new(config(postgres(login)), None).unwrap();
+            let fault = checks.probe(PATIENT_CALL).await.unwrap_err();
+            assert_eq!(matches!(fault, CheckFault::NotAsked(_)), is_inconclusive, "{fault:?}");
+        });
     }
 }
 

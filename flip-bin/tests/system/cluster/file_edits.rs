@@ -112,11 +112,11 @@ fn a_daemon_whose_file_is_refused_keeps_its_config_and_is_degraded() {
     servers.local.watch(1).unwrap().until(TIMEOUT, has_refused_file).unwrap();
     assert!(servers.flip(1, &["status"], 1).contains("the cluster runs version 5"));
 
-    // The edit is not lost by that.
+    // The edit is not lost by that, and the highest version wins whole.
     servers.first["version"] = json!(6);
     servers.put(1, &["x", "z"]);
     servers.flip(1, &["reload"], 0);
-    servers.await_items(&["x", "y", "z"]);
+    servers.await_items(&["x", "z"]);
 }
 
 #[test]

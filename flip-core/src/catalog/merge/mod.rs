@@ -26,6 +26,9 @@
 //!   file and then a command have changed since *loaded*, nobody knows which came last. The start
 //!   refuses it, and leaves the choice to a reload.
 //!
+//! A file with a higher `version` than all before it is the latest by its author's word. Only F2
+//! applies to it.
+//!
 //! For example, files on server A set a key to 10 and then to 20, and a command sets the key to 30.
 //! Server B has loaded neither file, and now loads a new one that has 10. B has never loaded the
 //! 20, so by F4 its file is no revert, and the running value stays 30.
@@ -107,7 +110,9 @@ impl<'f> MergePlan<'f> {
         me: &str,
         scope: MergeScope,
     ) -> Result<Self, FileRefusal> {
-        let loaded_file = catalog.loaded_file().map(|loaded| &loaded.file);
+        let cluster_version = catalog.highest_version();
+        let has_highest_version = file.version > cluster_version;
+        let loaded_file = catalog.loaded_file().filter(|_| !has_highest_version).map(|loaded| &loaded.file);
         let selection = match (scope, loaded_file) {
             (MergeScope::Changes, Some(loaded)) => Selection::between(loaded, file),
             _ => Selection::All,
@@ -127,6 +132,7 @@ impl<'f> MergePlan<'f> {
 
                 let counts_again = |loaded| is_latest_or_revert(catalog, file, loaded);
                 let is_old_copy = is_seen
+                    && !has_highest_version
                     && changes_shared_keys(&applied_changes)
                     && !loaded_file.is_some_and(counts_again);
                 if is_old_copy {
@@ -148,13 +154,12 @@ impl<'f> MergePlan<'f> {
             }
         };
 
-        let cluster_version = catalog.highest_version();
         // Version 0 stands for a file without `version`, which is never too old.
         if (1..cluster_version).contains(&file.version) && !running_changes.is_empty() {
             return Err(FileRefusal::OlderVersion { file: file.version, cluster: cluster_version });
         }
 
-        let raises_version = file.version > cluster_version && catalog.loaded_file().is_some();
+        let raises_version = has_highest_version && catalog.loaded_file().is_some();
         // A known file is recorded again if it changes *applied*, as a revert does, or if the
         // catalog has to remember its higher `version`.
         let becomes_latest = !is_seen || !applied_changes.is_empty() || raises_version;

@@ -414,3 +414,21 @@ fn a_file_that_replaces_warns_of_what_it_would_ignore_hide_or_undo() {
         ["the file undoes what commands did to system ip (when_all_fail)"]
     );
 }
+
+/// The rule of vippy. b has never seen version 6 of a, and its own file has not changed the item 2.
+#[test]
+fn the_file_with_the_highest_version_wins_whole() {
+    let version = |version: u64, hosts: &[u8]| {
+        file(|file| {
+            file["version"] = version.into();
+            file["cluster"]["system"]["ip"]["data"] = hosts.iter().map(|n| format!("10.0.1.{n}")).collect();
+        })
+    };
+    let mut cluster = Cluster::new(&version(5, &[1, 2]));
+    cluster.load("a", &version(6, &[1, 3]));
+    cluster.set("failback", json!("never"));
+
+    let highest = version(7, &[1, 2, 4]);
+    cluster.load("b", &highest);
+    assert_eq!(cluster.differences(&highest), ["system ip (failback) was changed by a command"]);
+}

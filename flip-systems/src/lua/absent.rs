@@ -123,20 +123,13 @@ pub(crate) mod script {
     use std::convert::Infallible;
     use std::path::Path;
 
-    /// The form of a script.
-    pub enum Form {
-        Body,
-        Functions(Vec<String>),
-    }
-
     /// No value of this type can exist.
     pub struct Script {
-        pub form: Form,
         pub never: Infallible,
     }
 
     impl Script {
-        pub(crate) fn flags(&self) -> &[String] {
+        pub(crate) fn exports(&self) -> Option<Vec<String>> {
             match self.never {}
         }
     }

@@ -165,6 +165,14 @@ impl Script {
         size_of::<Self>() + self.name.capacity() + self.file.capacity() + self.bytecode.capacity()
     }
 
+    /// Returns the names of its functions, and of the flags that its table sets. A body has none.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn exports(&self) -> Option<Vec<String>> {
+        let Form::Functions(names) = &self.form else { return None };
+        Some([names, self.flags()].concat())
+    }
+
     /// Returns the flags that its table sets, such as `runs_services`.
     pub(crate) fn flags(&self) -> &[String] {
         &self.declarations.flags

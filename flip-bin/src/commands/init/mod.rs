@@ -17,6 +17,7 @@ use flip_core::config::{
     self, Config, ConfigOverrides, ConfigProblem, ConfigSource, NamedScript, ScriptFileStatus, Severity,
 };
 use flip_core::hint::shell_operand;
+use flip_systems::lua::Scripts;
 use zeroize::Zeroizing;
 
 use self::script::NewScript;
@@ -192,10 +193,18 @@ fn parse(args: &InitArgs, text: &str, key: &HexKey) -> Result<Config> {
     let holders = args.holders();
     let source = ConfigSource { file: "", text };
 
-    // Scripts are compiled once they are in their place.
-    let names = config::script_names(&source).names;
-    let scripts: Vec<_> =
-        names.iter().map(|name| NamedScript { name, found: ScriptFileStatus::Body }).collect();
+    // The user's script is compiled once it is in its place. The built-in ones say which systems
+    // run services.
+    let (names, built_in) = (config::script_names(&source).names, Scripts::default());
+    let own_script = args.script.as_ref().map(|script| &script.name);
+    let functions_of = |name: &String| built_in.get(name).filter(|_| Some(name) != own_script)?.exports();
+    let functions: Vec<_> = names.iter().map(functions_of).collect();
+    let scripts = names.iter().zip(&functions).map(|(name, functions)| NamedScript {
+        name,
+        found: functions.as_deref().map_or(ScriptFileStatus::Body, ScriptFileStatus::Functions),
+    });
+    let scripts = Vec::from_iter(scripts);
+
     let overrides = ConfigOverrides {
         id: holders.first().map(|server| server.id.as_str()),
         key_file: Some(digits.as_bytes()),

@@ -100,6 +100,48 @@ fn a_target_as_the_unit_of_a_service_gets_a_warning() {
 }
 
 #[test]
+fn each_pair_of_options_makes_a_valid_config() {
+    const OPTIONS: [&str; 11] = [
+        "--arbiter vote=198.51.100.3",
+        "--witness 198.51.100.254",
+        "--address 198.51.100.50/24 --interface lo",
+        "--address 2001:db8::50/64 --address 2001:db8::51/64 --interface lo",
+        "--unit app",
+        "--unit srv.mount --unit db.service",
+        "--script job.lua",
+        "--check tcp:80",
+        "--check http://127.0.0.1/",
+        "--check /bin/true",
+        "--key-file given",
+    ];
+    let pairs =
+        OPTIONS.iter().enumerate().flat_map(|(at, one)| OPTIONS[..at].iter().map(move |it| [it, one]));
+
+    let mut failures = Vec::new();
+    for [first, second] in pairs {
+        let mut options = format!("{first} {second}").replacen(" --interface lo --address", " --address", 1);
+        if !["--address", "--unit", "--script"].iter().any(|item| options.contains(item)) {
+            options += " --address 198.51.100.50/24 --interface lo";
+        }
+        let has_two_servers = options.contains("--witness") || options.contains("--arbiter");
+        let third = if has_two_servers { "" } else { "three=198.51.100.4" };
+
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("given"), flip_lab::local::KEY).unwrap();
+        let outcome = init(dir.path(), &format!("one=198.51.100.1 two=198.51.100.2 {third} {options}"));
+
+        // A witness stands in for a third voter, which a unit needs for its lease.
+        if options.contains("--witness") && (options.contains("--arbiter") || options.contains("--unit")) {
+            outcome.exits(1).warns("arbiter");
+        } else {
+            let check = || run(dir.path(), "check --config etc/cluster.json --id one").result();
+            failures.extend(outcome.result().and_then(|()| check()).err());
+        }
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
 fn a_mistake_is_named_and_leaves_nothing_behind() {
     let dir = tempfile::tempdir().unwrap();
     for (arguments, expected) in [

@@ -5,7 +5,7 @@ use std::path::Path;
 use flip_core::config::ScriptFileStatus;
 
 use crate::lua::Scripts;
-use crate::lua::script::{self, Form};
+use crate::lua::script;
 
 /// The result of looking for a script by name.
 pub(super) enum ScriptLookup {
@@ -42,10 +42,7 @@ pub(super) fn load_script(dir: &Path, name: &str, scripts: &mut Scripts) -> Scri
     let Some(script) = scripts.get(name) else {
         return ScriptLookup::Missing(dir.join(format!("{name}.lua")).display().to_string());
     };
-    match &script.form {
-        Form::Body => ScriptLookup::Body,
-        Form::Functions(names) => ScriptLookup::Functions([names, script.flags()].concat()),
-    }
+    script.exports().map_or(ScriptLookup::Body, ScriptLookup::Functions)
 }
 
 /// Returns the remedy if a script is missing only because of the suffix of its name or of its file.

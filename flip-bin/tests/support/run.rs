@@ -3,6 +3,7 @@
 
 use std::process::{Command, Output};
 
+use flip_core::hint::shell_quote;
 use flip_lab::cluster::{Cluster, name};
 use flip_lab::lab::{Lab, Who};
 use flip_lab::local::Local;
@@ -115,6 +116,16 @@ impl Daemons for Cluster {
 /// Runs flip.
 pub fn run(words: &[&str]) -> Outcome {
     Command::new(FLIP).args(words).run()
+}
+
+/// Runs a command in a terminal, which gets both of its outputs.
+pub fn run_in_terminal(command: &Command) -> Outcome {
+    let words = std::iter::once(command.get_program()).chain(command.get_args());
+    let words = Vec::from_iter(words.map(|word| shell_quote(word.to_str().unwrap()).to_string()));
+
+    let mut script = Command::new("script");
+    script.current_dir(command.get_current_dir().unwrap_or(".".as_ref())).env("SHELL", "/bin/sh");
+    script.args(["--quiet", "--return", "--command", &words.join(" "), "/dev/null"]).run()
 }
 
 /// Runs `ip` at a place of the lab, and returns its output.

@@ -1,5 +1,6 @@
 //! The commands that the operator has to type next, on this server and on the others.
 
+use std::io::{self, IsTerminal as _};
 use std::path::Path;
 
 use flip_core::config::AUTO;
@@ -29,7 +30,7 @@ impl InitCommand {
     }
 
     /// Tells the operator to type the command on `hosts`, and to start flip there. Without `key`,
-    /// the operator has to copy the key.
+    /// or without a terminal, the operator has to copy the key.
     pub fn steps(mut self, hosts: &str, key: Option<&HexKey>) -> Zeroizing<String> {
         if self.config != DEFAULT_CONFIG_PATH {
             self.add("--config", self.config.clone());
@@ -37,7 +38,8 @@ impl InitCommand {
         let arguments = self.words.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" ");
         let start = start_command(&self.config);
 
-        let Some(key) = key else {
+        // Any other output may be kept in a log.
+        let Some(key) = key.filter(|_| io::stdout().is_terminal()) else {
             let key_file = Path::new(&self.config).with_file_name(super::KEY_FILE);
             return Zeroizing::new(format!(
                 "\nOn {hosts}, install flip, copy the cluster's current key to {} with mode 600, and type:\n\n  \

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::support::flip;
-use crate::support::run::{Outcome, Run};
+use crate::support::run::{Outcome, Run, run_in_terminal};
 
 /// Addresses for documentation, so that this host is none of the servers.
 const THREE: &str = "one=198.51.100.1 two=198.51.100.2 --arbiter vote=198.51.100.3 --address 198.51.100.50";
@@ -17,6 +17,13 @@ fn run(dir: &Path, arguments: &str) -> Outcome {
 
 fn init(dir: &Path, arguments: &str) -> Outcome {
     run(dir, &format!("init --config etc/cluster.json {arguments}"))
+}
+
+/// Runs `flip init` in a terminal.
+fn type_init(dir: &Path, arguments: &str) -> Outcome {
+    let mut command = Command::new(flip());
+    command.current_dir(dir).args(["init", "--config", "etc/cluster.json"]);
+    run_in_terminal(command.args(arguments.split_whitespace()))
 }
 
 fn read(dir: &Path, name: &str) -> String {
@@ -36,7 +43,7 @@ fn type_on_other(dir: &Path, printed: &Outcome) -> Outcome {
 fn the_printed_command_gives_another_server_the_same_files() {
     let (first, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let printed =
-        init(first.path(), &format!("{THREE} --interface lo --check http://127.0.0.1/?a=1&b='")).ok();
+        type_init(first.path(), &format!("{THREE} --interface lo --check http://127.0.0.1/?a=1&b='")).ok();
 
     let repeated = type_on_other(other.path(), &printed).ok();
     for name in ["cluster.json", "key"] {
@@ -54,13 +61,20 @@ fn the_printed_command_gives_another_server_the_same_files() {
 }
 
 #[test]
+fn a_pipe_does_not_get_the_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let printed = init(dir.path(), &format!("{THREE} --interface lo")).ok().prints("key to etc/key");
+    assert!(!printed.text().contains(read(dir.path(), "key").trim()));
+}
+
+#[test]
 fn no_file_is_replaced() {
     let (first, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let arguments = format!("{THREE} --interface lo");
     run(first.path(), "keygen --out etc/key").ok();
     let key = read(first.path(), "key");
 
-    let printed = init(first.path(), &arguments);
+    let printed = type_init(first.path(), &arguments);
     assert!(printed.stdout.contains(key.trim()), "the key that was there is used");
     let config = read(first.path(), "cluster.json");
 

@@ -6,7 +6,7 @@ use flip_core::status::Status;
 use flip_tests::local::{KEY, Local, free_port, name};
 use serde_json::{Map, Value, json};
 
-use crate::support::run::Daemons;
+use crate::support::run::{Daemons, run_in_terminal};
 use crate::support::{TIMEOUT, flip, healthy};
 
 /// Three daemons, each with a copy of the file.
@@ -306,9 +306,11 @@ fn a_new_host_gets_the_local_keys_that_it_needs_and_no_outdated_key() {
     let extra = json!({"edition": 2028, "cluster_id": "office", "lua_memory": 32});
     let local = healthy(3, 0, &["x"], extra.as_object().unwrap().clone());
 
-    let added = local.flip(0, &["server", "add", "d", "127.0.0.1:9", "--systems", "items"]).ok();
+    let add = ["server", "add", "d", "127.0.0.1:9", "--systems", "items"];
+    let added = run_in_terminal(&local.command_about(0, &add)).ok();
     let added = added.prints("--set port=9").prints("cluster_id=\"office\"").prints("--set lua_memory=32");
     added.prints(&format!("echo {KEY} | sudo flip init d=127.0.0.1 --join 127.0.0.1:"));
+    assert!(!local.flip(0, &["server", "replace", "d"]).ok().text().contains(KEY), "a pipe has the key");
     local.flip(0, &["server", "replace", &name(1)]).exits(1).warns("is still running");
     local.flip(0, &["server", "replace", "e"]).exits(1).warns("there is no server e");
 
@@ -328,6 +330,7 @@ fn a_new_host_gets_the_local_keys_that_it_needs_and_no_outdated_key() {
     local.flip(0, &["key", "use", &new]).ok();
     local.flip(0, &["key", "remove", &old]).ok();
 
-    let replaced = local.flip(0, &["server", "replace", "d"]).ok().prints("copy the cluster's current key");
+    let replaced = run_in_terminal(&local.command_about(0, &["server", "replace", "d"]));
+    let replaced = replaced.ok().prints("copy the cluster's current key");
     assert!(!replaced.stdout.contains(KEY), "{}", replaced.stdout);
 }

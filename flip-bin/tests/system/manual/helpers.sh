@@ -1,7 +1,12 @@
 # The functions for the steps that pages describe in words. They run as root on a host of the site.
 # /shared/files has what config management would put on each new host.
 
-sudo() { "$@"; }
+# The commands that print the key get a terminal, as from a reader of the manual.
+sudo() {
+    [[ $* =~ ^flip\ (init|server\ add|server\ replace)\  && $* != *--key-file* ]] || { "$@"; return; }
+    SHELL=/bin/bash script --quiet --return --command "$(printf '%q ' "$@")" /dev/null </dev/null | tr -d '\r'
+    return "${PIPESTATUS[0]}"
+}
 
 # eventually COMMAND…
 eventually() {
@@ -94,7 +99,7 @@ install_flip() {
 
 # init_cluster OPTION…: the quick start, with two checks and a notify program.
 init_cluster() {
-    flip init web1=10.0.0.1 web2=10.0.0.2 --address 10.0.0.50,10.0.0.51 \
+    sudo flip init web1=10.0.0.1 web2=10.0.0.2 --address 10.0.0.50,10.0.0.51 \
         --check http://127.0.0.1/ --check tcp:443 "$@" >/shared/printed
     systemctl enable --now flip
 }

@@ -20,7 +20,7 @@ fn the_log_tells_a_start_a_drain_and_a_failover() -> Result<()> {
     // One thing after the other, so that the order of the lines is certain.
     site.run(
         "web1",
-        &format!("{INIT} >/shared/printed; systemctl enable --now --no-block flip; logs 'no quorum'"),
+        &format!("sudo {INIT} >/shared/printed; systemctl enable --now --no-block flip; logs 'no quorum'"),
     )?;
     site.run("vote", "type_printed")?;
     site.run("web1", "logs 'has taken'; logs 'web2 has not been seen'")?;

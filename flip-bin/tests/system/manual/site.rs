@@ -142,13 +142,16 @@ impl Site {
 
     /// Types a block, of which each line has to succeed. `type_printed` can then use its output.
     fn type_block(&self, hosts: &str, block: &str) -> Result<()> {
+        // A reader has none of the other helpers.
+        const DEFINE_SUDO: &str = r#"eval "$(. /shared/helpers.sh; declare -f sudo)""#;
+
         let lines = block.replace("\\\n", "");
         let checked = lines.lines().filter(|line| !line.trim().is_empty() && !line.starts_with('#'));
         // `set -e` would miss the first command of `a && b`.
         let checked: String = checked.map(|line| format!("{{ {line}\n}} || exit\n")).collect();
 
         for name in self.select(hosts) {
-            let output = self.shell(&name, &format!("sudo() {{ \"$@\"; }}\n{checked}"), block)?;
+            let output = self.shell(&name, &format!("{DEFINE_SUDO}\n{checked}"), block)?;
             fs::write(self.shared.path().join("printed"), output)?;
         }
         Ok(())

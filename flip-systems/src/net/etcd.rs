@@ -33,10 +33,12 @@ use serde_json::{Value, json};
 
 use self::listing::SyncStep;
 pub use self::listing::{PoolListing, Revision};
-use self::transport::{EtcdCredentials, describe_unexpected};
+use self::transport::{EtcdCredentials, describe_unexpected, parse_response};
 
 /// The error code of version 2 for a missing key.
 const ECODE_KEY_NOT_FOUND: u64 = 100;
+/// The error code of version 3 for a revision that it does not have.
+const GRPC_OUT_OF_RANGE: u64 = 11;
 /// The value of an entry of version 3 that was copied from version 2.
 const V2_COPY_MARKER: &str = "from version 2";
 
@@ -107,6 +109,21 @@ impl Etcd {
         self.try_members(Self::list_from_member).await
     }
 
+    /// Returns whether etcd's history contradicts an earlier listing, as after a loss of its data.
+    /// A history that was compacted contradicts nothing.
+    ///
+    /// # Errors
+    /// As [`Etcd::list`].
+    pub async fn has_forgotten(&mut self, earlier: &PoolListing) -> Result<bool, String> {
+        let revision = earlier.at.revision;
+        let range = self.try_members(async move |etcd| etcd.range_at(revision).await).await?;
+        let Some(range) = range else { return Ok(false) };
+
+        let then = listing_of(range, &self.pool_folder())?;
+        let mut listed = earlier.in_3.iter().filter(|(_, is_copy)| !**is_copy);
+        Ok(listed.any(|(address, _)| !then.in_3.contains_key(address)))
+    }
+
     /// Returns the value of an entry, and creates the entry with this value if there is none.
     ///
     /// # Errors
@@ -156,6 +173,10 @@ impl Etcd {
         Ok(entries)
     }
 
+    fn pool_folder(&self) -> String {
+        format!("{}ips/", self.pool.service)
+    }
+
     /// Returns the full key of an entry in base64, as the JSON gateway of version 3 expects it.
     fn encode_key(&self, name: &str) -> String {
         STANDARD.encode(format!("{}{name}", self.pool.service))
@@ -163,38 +184,23 @@ impl Etcd {
 
     /// Gets all entries whose keys begin with `folder`, which ends with a slash.
     async fn range(&self, folder: &str) -> Result<RangeResponse, String> {
-        // The end of the range is exclusive. In ASCII, `0` comes right after `/`, so `a/b0` is the
-        // first key after all keys that begin with `a/b/`.
-        let end = format!("{}0", folder.trim_end_matches('/'));
-        let body = json!({ "key": STANDARD.encode(folder), "range_end": STANDARD.encode(end) });
-        self.request_v3("/v3/kv/range", &body.to_string()).await
+        self.request_v3("/v3/kv/range", &range_request(folder).to_string()).await
+    }
+
+    /// Gets the entries of an earlier revision; none if etcd does not have that.
+    async fn range_at(&self, revision: u64) -> Result<Option<RangeResponse>, String> {
+        let mut request = range_request(&self.pool_folder());
+        request["revision"] = revision.to_string().into();
+
+        let response = self.request("POST", "/v3/kv/range", request.to_string()).await?;
+        let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
+        if body["code"] == GRPC_OUT_OF_RANGE { Ok(None) } else { parse_response(&response).map(Some) }
     }
 
     async fn list_from_member(&self) -> Result<PoolListing, String> {
-        let folder = format!("{}ips/", self.pool.service);
-        let mut listing = self.list_v3(&folder).await?;
+        let folder = self.pool_folder();
+        let mut listing = listing_of(self.range(&folder).await?, &folder)?;
         self.add_v2_entries(&mut listing, &folder).await?;
-        Ok(listing)
-    }
-
-    async fn list_v3(&self, folder: &str) -> Result<PoolListing, String> {
-        let range = self.range(folder).await?;
-        let at = Revision {
-            cluster: parse_number(&range.header.cluster_id)?,
-            revision: parse_number(&range.header.revision)?,
-        };
-
-        let mut listing = PoolListing { at, ..PoolListing::default() };
-        for entry in range.kvs {
-            let key = decode_base64(&entry.key)?;
-            let value = decode_base64(&entry.value)?;
-
-            let path = key.strip_prefix(folder).unwrap_or_default();
-            let is_copy = value == V2_COPY_MARKER;
-            if let Some(address) = listing.add_entry(path, Some(value)) {
-                listing.in_3.insert(address, is_copy);
-            }
-        }
         Ok(listing)
     }
 
@@ -262,6 +268,34 @@ impl Etcd {
 /// Parses a number of version 3, which the JSON gateway sends as a string.
 fn parse_number(text: &str) -> Result<u64, String> {
     text.parse().map_err(|_| format!("etcd returned {text}, expected a number"))
+}
+
+/// Returns the request for all entries whose keys begin with `folder`, which ends with a slash.
+fn range_request(folder: &str) -> Value {
+    // The end of the range is exclusive. In ASCII, `0` comes right after `/`, so `a/b0` is the first
+    // key after all keys that begin with `a/b/`.
+    let end = format!("{}0", folder.trim_end_matches('/'));
+    json!({ "key": STANDARD.encode(folder), "range_end": STANDARD.encode(end) })
+}
+
+fn listing_of(range: RangeResponse, folder: &str) -> Result<PoolListing, String> {
+    let at = Revision {
+        cluster: parse_number(&range.header.cluster_id)?,
+        revision: parse_number(&range.header.revision)?,
+    };
+
+    let mut listing = PoolListing { at, ..PoolListing::default() };
+    for entry in range.kvs {
+        let key = decode_base64(&entry.key)?;
+        let value = decode_base64(&entry.value)?;
+
+        let path = key.strip_prefix(folder).unwrap_or_default();
+        let is_copy = value == V2_COPY_MARKER;
+        if let Some(address) = listing.add_entry(path, Some(value)) {
+            listing.in_3.insert(address, is_copy);
+        }
+    }
+    Ok(listing)
 }
 
 /// Returns a key or value of version 3 as text.

@@ -14,16 +14,18 @@
 //! 5. Align the entries of versions 2 and 3 of that API, which etcd stores separately.
 
 use std::net::IpAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::config::{Config, EtcdPool};
 use flip_core::status::Status;
 use flip_systems::Handle;
-use flip_systems::internal::etcd::{Etcd, PoolListing, Revision};
+use flip_systems::internal::etcd::{Etcd, PoolListing};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::change::{PoolDiff, pool_items};
+use super::data_loss::DataLossDetector;
 use super::{PoolProblems, is_in_charge_of_pool, submit_together_or_singly};
 use crate::shared::status_queries::is_active_on;
 
@@ -39,16 +41,16 @@ pub(super) struct PoolReconciler {
     node: Handle,
     pool: Arc<EtcdPool>,
     etcd: Etcd,
-    /// etcd's revision at the last poll that showed no sign of data loss.
-    last_complete_revision: Option<Revision>,
+    data_loss: DataLossDetector,
     /// The entries that both versions of etcd's API listed at the last poll.
     last_listing: Option<PoolListing>,
 }
 
 impl PoolReconciler {
-    pub(super) fn new(node: Handle, pool: Arc<EtcdPool>) -> Self {
+    pub(super) fn new(node: Handle, pool: Arc<EtcdPool>, server_dir: &Path) -> Self {
+        let data_loss = DataLossDetector::new(server_dir, &pool.system);
         let etcd = Etcd::new(Arc::clone(&pool));
-        Self { node, pool, etcd, last_complete_revision: None, last_listing: None }
+        Self { node, pool, etcd, data_loss, last_listing: None }
     }
 
     pub(super) async fn run(mut self, problems: PoolProblems) {
@@ -73,7 +75,11 @@ impl PoolReconciler {
 
         let config = self.node.config();
         let diff = PoolDiff::of(&config, &self.pool, &listing);
-        if !diff.removed.is_empty() && !is_database_intact(self.last_complete_revision, &listing) {
+        if !diff.removed.is_empty() && self.has_lost_data(&listing).await? {
+            self.data_loss.on_loss();
+            // Compared with it, entries that come back in one version of the API would count as
+            // removed from the other.
+            self.last_listing = None;
             return Err(PoolSyncError::Etcd(format!(
                 "the etcd database was recreated and lists only {} of the {} addresses; if this is intended, \
                  remove the missing addresses with `flip item remove`",
@@ -82,13 +88,24 @@ impl PoolReconciler {
             )));
         }
 
-        self.last_complete_revision = Some(listing.at);
+        self.data_loss.on_complete(listing.at);
         // An error of `reconcile` is returned last, so that it does not prevent the alignment.
         let reconciled = self.reconcile(&config, diff, &listing, is_renewal_due).await;
         let aligned = self.etcd.align(&mut listing, self.last_listing.as_ref()).await;
         aligned.map_err(PoolSyncError::ApiVersionMismatch)?;
         self.last_listing = Some(listing);
         reconciled
+    }
+
+    /// Returns whether the entries that a listing lacks were lost, and not removed.
+    async fn has_lost_data(&mut self, listing: &PoolListing) -> Result<bool, PoolSyncError> {
+        if self.data_loss.suspects_loss(listing) {
+            return Ok(true);
+        }
+
+        // The revision may have caught up between two polls. But then etcd has another past.
+        let Some(last) = &self.last_listing else { return Ok(false) };
+        self.etcd.has_forgotten(last).await.map_err(PoolSyncError::Etcd)
     }
 
     /// Applies the difference, and renews this server's entries in etcd if `is_renewal_due`.
@@ -151,13 +168,6 @@ impl PoolSyncError {
     }
 }
 
-/// Returns whether missing entries were removed on purpose, rather than lost with the database.
-/// That is so if the database is the same as at the last good poll, and its revision has not gone
-/// back. Before the first good poll, only an empty list counts as a loss.
-fn is_database_intact(last_complete: Option<Revision>, listing: &PoolListing) -> bool {
-    last_complete.map_or(!listing.addresses.is_empty(), |before| listing.at.follows(before))
-}
-
 fn check_entries_valid(listing: &PoolListing) -> Result<(), PoolSyncError> {
     let invalid_entries = &listing.strange;
     let Some(first) = invalid_entries.first() else { return Ok(()) };
@@ -176,25 +186,4 @@ fn is_healthy(config: &Config, system: &str, status: &Status) -> bool {
     let me = &config.my().id;
     let mut items = status.items.iter().filter(|item| item.system == system).peekable();
     items.peek().is_none() || items.any(|item| !item.unhealthy_on.contains(me))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_a_database_has_lost_is_not_removed() {
-        let at = |cluster, revision| Revision { cluster, revision };
-        let listing = |addresses: &[&str], at| PoolListing {
-            addresses: addresses.iter().map(|address| (address.parse().unwrap(), None)).collect(),
-            at,
-            ..PoolListing::default()
-        };
-        let before = Some(at(7, 20));
-        assert!(is_database_intact(before, &listing(&[], at(7, 21))), "the last one was removed");
-        assert!(!is_database_intact(before, &listing(&["10.0.0.9"], at(7, 19))), "an old backup");
-        assert!(!is_database_intact(before, &listing(&["10.0.0.9"], at(8, 21))), "another database");
-        assert!(is_database_intact(None, &listing(&["10.0.0.9"], at(7, 1))));
-        assert!(!is_database_intact(None, &listing(&[], at(7, 1))), "an empty one at the start");
-    }
 }

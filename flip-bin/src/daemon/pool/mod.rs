@@ -6,6 +6,7 @@
 //! server of a system does that, and the others learn the edits.
 
 mod change;
+mod data_loss;
 mod etcd;
 mod problems;
 mod script;
@@ -48,7 +49,7 @@ pub async fn watch(node: Handle, engine: Arc<Engine>, problems: PoolProblems, di
             // The config may name the password file of another server, so this server's copy is
             // used.
             let own = etcd_discovery::with_own_password(pool, &dir);
-            reconcilers.spawn(PoolReconciler::new(node.clone(), own).run(problems.clone()));
+            reconcilers.spawn(PoolReconciler::new(node.clone(), own, &dir).run(problems.clone()));
         }
         for (system, ..) in &scripted {
             reconcilers.spawn(script::run(

@@ -188,6 +188,37 @@ fn addresses_outlive_version_2_of_etcd() {
     held(vip(5), 1);
 }
 
+#[test]
+#[ignore = "interop"]
+fn addresses_outlive_the_data_of_etcd() {
+    let [lost, empty] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let mut cluster = Cluster::prepare(ClusterSpec::new(1, 1, "fast"), flip()).unwrap();
+    let mut config = cluster.spec().config();
+    config["cluster"]["system"]["ip"]["pool"] = json!({ "etcd": [member(0)], "prefix": 24 });
+    cluster.set_config(&config).unwrap();
+    cluster.restart(0).unwrap();
+
+    let lab = cluster.lab();
+    let put = |key: &str| {
+        let body = json!({ "key": STANDARD.encode(key) }).to_string();
+        until_ok("etcd answers", TIMEOUT, || curl(lab, 0, "/v3/kv/put", &["-d", &body]).map(drop));
+    };
+    let etcd = start_one_of(1, lab, lost.path(), 0, false);
+    put(&format!("/yaim_service/ips/{}", vip(1)));
+    wait_held(lab, vip(1), TIMEOUT, |hosts: &BTreeSet<usize>| hosts.len() == 1).unwrap();
+
+    // The daemon sees the new database only when other clients have brought its revision further.
+    cluster.process(0).unwrap().signal(Signal::STOP).unwrap();
+    drop(etcd);
+    let _etcd = start_one_of(1, lab, empty.path(), 0, false);
+    (0..10).for_each(|n| put(&format!("/other/{n}")));
+    cluster.process(0).unwrap().signal(Signal::CONT).unwrap();
+
+    let is_told = |status: &Status| status.hints.iter().any(|hint| hint.contains("database was recreated"));
+    until_ok("the loss is reported", TIMEOUT, || is_so(&cluster.socket(0), is_told));
+    assert_eq!(cluster.real_holders(vip(1)).unwrap().len(), 1);
+}
+
 /// Fails while the daemon at a socket sees it otherwise.
 fn is_so(socket: &Path, expected: impl Fn(&Status) -> bool) -> Result<(), String> {
     let status = Watch::get(socket, TIMEOUT).map_err(|error| error.to_string())?;

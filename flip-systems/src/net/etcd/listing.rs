@@ -34,7 +34,7 @@ pub struct PoolListing {
 /// The revision of an etcd database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Revision {
-    /// The id of the cluster. A restored backup has a new one.
+    /// The id of the cluster. A restored backup may have the same.
     pub cluster: u64,
     /// The number of its last change.
     pub revision: u64,

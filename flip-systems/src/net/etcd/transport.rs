@@ -132,7 +132,7 @@ impl Etcd {
     }
 }
 
-fn parse_response<T: serde::de::DeserializeOwned>(response: &HttpResponse) -> Result<T, String> {
+pub(super) fn parse_response<T: serde::de::DeserializeOwned>(response: &HttpResponse) -> Result<T, String> {
     if response.status != 200 {
         return Err(describe_unexpected(response));
     }

@@ -82,6 +82,21 @@ fn sites_take_over_from_each_other() {
     });
 }
 
+#[test]
+#[ignore = "system"]
+fn a_global_drop_item_is_released_by_a_server_that_is_cut_off_from_its_site() {
+    let sites = Sites::start(flip(), &[], &json!({})).unwrap();
+    sites.join().unwrap();
+    let address = vip(GLOBAL);
+    let item = json!({ "ip": format!("{address}/24"), "isolated": "drop", "prefer": "a" });
+    sites.flip(1, &["item", "add", "--global", "ip", &item.to_string()]).unwrap();
+    let holder = *sites.held(address, of(0)).unwrap().first().unwrap();
+
+    sites.lab().cut(holder).unwrap();
+    let held = sites.held(address, |held| held.iter().any(|host| *host != holder)).unwrap();
+    assert_eq!(held.len(), 1, "{held:?}");
+}
+
 /// The server that adds a site dies meanwhile, sooner or later. In the end the site belongs to the
 /// federation or to none, and nobody has to undo anything.
 #[test]

@@ -94,7 +94,7 @@ pub(super) fn inspect(bundle: &mut ConfigBundle, place: &Path) -> Result<Vec<Str
     let NameReport { resolved_lines, mut problems } = names;
     if !bundle.elsewhere {
         let config_dir = place.parent().unwrap_or(Path::new(""));
-        problems.splice(..0, host::problems(&bundle.config, &bundle.scripts, config_dir));
+        problems.splice(..0, host::problems(&bundle.config, config_dir));
     }
     problems.extend(units::problems(&bundle.config));
 

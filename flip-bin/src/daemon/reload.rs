@@ -146,6 +146,7 @@ impl ConfigReloader {
         options: ReloadOptions,
     ) -> Result<String, CommandFailure> {
         let reloaded = self.read_files(text).await?;
+        applied.check_scripts_complete(&reloaded)?;
 
         let (access, plugins) = (self.access.clone(), self.plugins.clone());
         let (engine, scripts) = (Arc::clone(&self.engine), reloaded.scripts.clone());
@@ -165,6 +166,7 @@ impl ConfigReloader {
         options: ReloadOptions,
     ) -> Result<String, CommandFailure> {
         let reloaded = self.read_files(None).await?;
+        applied.check_scripts_complete(&reloaded)?;
         self.reload_access().await?;
         let restarted = self.reload_plugins(&reloaded.scripts).await.map_err(refusal)?;
 
@@ -299,6 +301,13 @@ impl ConfigReloader {
 }
 
 impl AppliedFiles {
+    /// Refuses to replace a script that works by one that cannot do anything.
+    fn check_scripts_complete(&self, reloaded: &ConfigReload) -> Result<(), CommandFailure> {
+        let working = self.scripts.each().filter(|script| script.problem().is_none());
+        let mut problems = working.filter_map(|script| reloaded.scripts.get(&script.name)?.problem());
+        problems.next().map_or(Ok(()), |why| Err(refusal(why)))
+    }
+
     /// Returns the scripts to use after a reload. Those that were deleted stay, because they may
     /// still have to take down their items.
     fn scripts_after(&self, reloaded: &ConfigReload) -> Scripts {

@@ -21,7 +21,7 @@ use crate::system::{Context, HookFuture, ObserveFuture, System};
 pub struct Engine(Infallible);
 
 impl Engine {
-    pub(crate) fn script(&self, _: &str) -> Option<()> {
+    pub(crate) fn script(&self, _: &str) -> Option<script::Script> {
         match self.0 {}
     }
 
@@ -129,6 +129,10 @@ pub(crate) mod script {
     }
 
     impl Script {
+        pub(crate) fn problem(&self) -> Option<String> {
+            match self.never {}
+        }
+
         pub(crate) fn exports(&self) -> Option<Vec<String>> {
             match self.never {}
         }

@@ -7,6 +7,7 @@
 //! an item up or take it down.
 
 mod directory;
+mod incomplete;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -54,8 +55,8 @@ pub struct Script {
     /// The files from which it was compiled, by name: its own, and those of its modules. Empty unless
     /// it was read from a directory.
     pub(super) files: BTreeMap<String, Source>,
-    /// A hook function that the script defines but does not return.
-    unreturned_hook: Option<&'static str>,
+    /// Why it cannot do anything as a hook.
+    problem: Option<String>,
     /// Hints for lines that use a function which the sandbox lacks, by line number.
     hints: BTreeMap<usize, String>,
 }
@@ -108,7 +109,7 @@ impl Script {
             libraries,
             modules: Arc::new(modules),
             files: BTreeMap::new(),
-            unreturned_hook: None,
+            problem: None,
             hints: lint::hints_by_line(&text),
         };
         match dry_run::inspect(&script) {
@@ -116,8 +117,7 @@ impl Script {
                 script.form = Form::Functions(functions);
                 script.declarations = declarations;
             }
-            // The author may have forgotten to return the functions.
-            ChunkResult::Nothing => script.unreturned_hook = lint::unreturned_hook(&text),
+            ChunkResult::Nothing => script.problem = incomplete::problem(&script.file, &text),
             ChunkResult::Other => {}
         }
         Ok(script)
@@ -126,12 +126,7 @@ impl Script {
     /// Returns why none of its functions can ever run; none if they can.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
-        let name = self.unreturned_hook?;
-        let file = &self.file;
-        Some(format!(
-            "{file}: the function `{name}` is never called because the script does not return it; end the \
-             script with `return {{ {name} = {name} }}`, or with `return M` if the function belongs to a table M"
-        ))
+        self.problem.clone()
     }
 
     /// Adds the remedy to an error that begins with file and line, if the line uses a function that

@@ -41,8 +41,9 @@ impl<F> fmt::Debug for RulesOf<F> {
 
 impl<F: Fn(&str) -> Option<Arc<Script>> + Send + Sync> ScriptRules for RulesOf<F> {
     fn validate(&self, system: &ModelSystem) -> Result<(), String> {
-        // Few scripts have the function, and a copy of all items is costly.
-        if !scripts_of(system, &*self.0).iter().any(|script| script.has_function(VALIDATE_FUNCTION)) {
+        // Few scripts can object, and a copy of all items is costly.
+        let may_object = |it: &Arc<Script>| it.has_function(VALIDATE_FUNCTION) || it.problem().is_some();
+        if !scripts_of(system, &*self.0).iter().any(may_object) {
             return Ok(());
         }
         validate(&system.to_system(), &*self.0)
@@ -94,6 +95,9 @@ pub(super) fn scripts_of<L>(
 /// Returns the first objection of a system's scripts.
 pub(super) fn validate(system: &System, find: impl Fn(&str) -> Option<Arc<Script>>) -> Result<(), String> {
     for script in scripts_of(system, find) {
+        if let Some(why) = script.problem() {
+            return Err(why);
+        }
         if script.has_function(VALIDATE_FUNCTION) {
             validate_with(&script, system)?;
         }

@@ -11,7 +11,6 @@ use flip_core::config::{
 use flip_systems::flip::files::host_name;
 use flip_systems::internal::{privileges, tls};
 use flip_systems::ip::{self, HostItem};
-use flip_systems::lua::Scripts;
 use rustls::pki_types::{ServerName, UnixTime};
 
 use super::HostProblem;
@@ -21,7 +20,7 @@ use crate::shared::lint;
 use crate::shared::programs::{check_executable, programs};
 
 /// Returns all problems. Paths in the config are relative to `config_dir`.
-pub(super) fn problems(config: &Config, scripts: &Scripts, config_dir: &Path) -> Vec<HostProblem> {
+pub(super) fn problems(config: &Config, config_dir: &Path) -> Vec<HostProblem> {
     let mut problems = Vec::new();
     check_admin_files(config, config_dir, &mut problems);
 
@@ -37,7 +36,7 @@ pub(super) fn problems(config: &Config, scripts: &Scripts, config_dir: &Path) ->
     check_prefixes_on_lo(config, &mut problems);
 
     for system in &config.systems {
-        check_hooks(system, scripts, &mut problems);
+        check_hooks(system, &mut problems);
         check_commands(&system.checks, system.hooks.context, &system_key(&system.name, &[]), &mut problems);
         for (at, item) in system.items.iter().enumerate() {
             check_commands(
@@ -165,16 +164,8 @@ fn check_prefixes_on_lo(config: &Config, problems: &mut Vec<HostProblem>) {
     }
 }
 
-/// Checks the scripts and programs that a system runs as hooks.
-fn check_hooks(system: &System, scripts: &Scripts, problems: &mut Vec<HostProblem>) {
-    for (key, name) in [("alive", &system.alive), ("down", &system.down)] {
-        if let Some(message) = scripts.get(name).and_then(|script| script.problem()) {
-            let path = system_key(&system.name, &[key]);
-            let help = "the item will fail on this server until this is fixed";
-            problems.push(HostProblem::warning(path, message, help));
-        }
-    }
-
+/// Checks the programs that a system runs as hooks.
+fn check_hooks(system: &System, problems: &mut Vec<HostProblem>) {
     for (key, program, consequence) in programs(system) {
         let path = || system_key(&system.name, &[key]);
         if let Err(why) = check_executable(Path::new(&program.path)) {

@@ -112,3 +112,27 @@ fn the_last_server_goes_on_alone_by_its_own_hint() {
         local.until_all(1, TIMEOUT, |status| status.healthy() && status.items[0].holders.len() == 1);
     }
 }
+
+#[test]
+#[ignore = "system"]
+fn an_empty_script_replaces_none_and_gets_no_item() {
+    let scripts = tempfile::tempdir().unwrap();
+    let write = |text: &str| fs::write(scripts.path().join("job.lua"), text).unwrap();
+    let whole = "return { alive = print, down = print }";
+    write(whole);
+    let system = json!({"alive": "job", "down": "job", "data": ["x"]});
+    let extra = json!({"scripts_dir": scripts.path(), "cluster": {"system": {"items": system}}});
+    let mut local = healthy(3, 0, &[], extra.as_object().unwrap().clone());
+
+    write("");
+    local.flip(0, &["reload"]).fails().says("the script is empty");
+    local.kill(0).unwrap();
+    local.start(0).unwrap();
+    local.until_all(3, TIMEOUT, |status| {
+        status.items[0].wanted == ["b"] && status.summary.contains("the script is empty")
+    });
+
+    write(whole);
+    local.flip(0, &["reload"]).ok();
+    local.until_all(3, TIMEOUT, Status::healthy);
+}

@@ -1,5 +1,6 @@
-//! Keeps a system's items off this server while its hooks run outside the sandbox, and root has not
-//! allowed that. Otherwise `alive` would fail, then `down` too, and the item would be unclean.
+//! Keeps a system's items off this server while its hooks cannot run: they need to leave the sandbox
+//! and root has not allowed that, or their script is incomplete. Otherwise `alive` would fail, then
+//! `down` too, and the item would be unclean.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use flip_core::Time;
 use flip_core::config::{Config, HookContext, Item, ReleaseMechanism, System};
 use flip_core::id::{ItemId, ItemRef};
-use flip_core::internal::NodeInput;
+use flip_core::internal::{NodeInput, SystemFault};
 use flip_runtime::driver::Driver;
 
 use super::EventLoop;
@@ -22,6 +23,8 @@ pub(super) struct HostAccess {
     checked_at: Option<Time>,
     /// The problems that the node knows of, by the name of the system.
     problems: BTreeMap<String, String>,
+    /// Likewise, those of the scripts.
+    script_problems: BTreeMap<String, String>,
     /// The problems of the links of services, which the node gets by the same report.
     link_problems: BTreeMap<ItemId, String>,
 }
@@ -65,9 +68,18 @@ impl EventLoop {
         let is_new_config = access.checked_at.replace(now).is_none();
         let mut known = std::mem::take(&mut access.problems);
 
+        let engine = self.registry.engine();
         let mut reports = Vec::new();
         for system in self.config.my().systems.iter().copied() {
             let spec = &self.config.systems[system];
+            let mut hooks = [&spec.alive, &spec.down].into_iter().chain(&spec.hooks.via);
+            let of_script = hooks.find_map(|name| engine.as_ref()?.script(name)?.problem());
+            if of_script != access.script_problems.remove(&spec.name) {
+                let fault = of_script.clone().map(|problem| SystemFault { problem, may_recur: false });
+                reports.push(NodeInput::Serves { system: spec.name.clone(), fault });
+            }
+            access.script_problems.extend(of_script.map(|problem| (spec.name.clone(), problem)));
+
             let needs_hooks = spec.release == ReleaseMechanism::Hook && !spec.trial;
             let needs_host = needs_hooks && spec.items.iter().any(|item| spec.needs_host(item));
             let problem =

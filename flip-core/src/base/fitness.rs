@@ -45,8 +45,7 @@ pub(crate) enum FaultKind {
     Pending,
     /// The link has only just come back.
     Returning,
-    /// The server has given the item up, because it failed to start or did not keep running. The
-    /// item's state says so.
+    /// The server has given the item up, because it failed to start or did not keep running.
     Hooks,
     /// The server is unfit, and does not say why.
     Unknown,

@@ -27,7 +27,7 @@ const MAX_ITEM_MARKERS: usize = 1_000;
 
 /// The kinds that have a marker, with their numbers. The others follow from an item's state, or
 /// from a server's silence.
-const MARKED_KINDS: [(FaultKind, u64); 12] = [
+const MARKED_KINDS: [(FaultKind, u64); 13] = [
     (FaultKind::Unusable, 1),
     (FaultKind::Check, 2),
     (FaultKind::Role, 3),
@@ -40,6 +40,7 @@ const MARKED_KINDS: [(FaultKind, u64); 12] = [
     (FaultKind::Returning, 10),
     (FaultKind::NoResult, 14),
     (FaultKind::StaleResult, 15),
+    (FaultKind::Hooks, 16),
 ];
 
 const STAGE_MARKERS: [(MemberStage, ItemId); 4] = [
@@ -261,7 +262,7 @@ mod tests {
         let markers = MARKED_KINDS.map(|(kind, _)| fault_marker(kind, ItemId(0)).0 >> 48);
         assert_eq!(
             markers,
-            [0x9e37, 0x3c6e, 0xdaa6, 0x78dd, 0x1715, 0xb54c, 0x5384, 0xf1bb, 0x8ff3, 0x2e2a, 0xa708, 0x4540]
+            [0x9e37, 0x3c6e, 0xdaa6, 0x78dd, 0x1715, 0xb54c, 0x5384, 0xf1bb, 0x8ff3, 0x2e2a, 0xa708, 0x4540, 0xe377]
         );
     }
 

@@ -136,6 +136,8 @@ impl Observer<'_> {
         let fitness = match fault {
             // A failed preflight has an error to show, like a failed check.
             Some(FaultKind::Preflight) => Fitness::Unhealthy,
+            // That has its own obstacle.
+            Some(FaultKind::Hooks) => Fitness::Fit,
             Some(FaultKind::Unknown) if self.reported_problem(at, server).is_some() => Fitness::Unhealthy,
             _ => self.items.fitness.fitness_on(self.base, server, at),
         };

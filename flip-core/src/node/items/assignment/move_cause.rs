@@ -185,6 +185,7 @@ impl Items {
         Some(match self.fitness.fault_on(base, &self.table, server, at) {
             Some(FaultKind::NoQuorum) => Reason::Failover,
             Some(FaultKind::Unusable) => Reason::Unusable,
+            Some(FaultKind::Hooks | FaultKind::Missing) => Reason::HookFailed,
             _ if base.cx.has_health_check(at) => Reason::HealthCheck,
             _ => Reason::Unusable,
         })

@@ -12,6 +12,9 @@
 //! - Its *handler*, the task that a program which embeds flip runs for the item, resigns.
 //! - The command that `flip run` runs for the item keeps failing.
 //!
+//! An item without a lease does not wait for its `down` hook, which may fail for the same reason.
+//! This server counts as unfit for it meanwhile, so another one takes it at once.
+//!
 //! `give_up_count` says how many times in a row the item has become `Failing` here. The row ends if
 //! `FLAP_WINDOW` passes after a cool-down without a further failure. The cool-down doubles with
 //! each time, because the only way to test a server is to give it the item, which interrupts the
@@ -21,14 +24,42 @@ use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::RUN_HANDLERS;
+use crate::config::{RUN_HANDLERS, SystemKind};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
+use crate::node::items::fitness::FitnessTracker;
+use crate::node::items::table::ItemTable;
 use crate::node::items::table::local_item::CommandFailures;
 
 /// The most times that the cool-down doubles for an item that keeps failing here.
 const MAX_COOL_DOWN_DOUBLINGS: u32 = 4;
+
+impl FitnessTracker {
+    /// Follows the start of the `down` hook of an item that is given up.
+    pub(crate) fn on_giving_up(&mut self, base: &LowerLayers, table: &mut ItemTable, at: ItemRef) {
+        let item = table.item(at);
+        // A foreign host that uses the address says nothing against this server.
+        let has_successor =
+            base.cx.config.systems[at.system].kind == SystemKind::Shard && item.reason != Reason::Conflict;
+        if has_successor && !base.needs_lease(at) && !self.given_up.contains_key(&at) {
+            self.given_up.insert(at, item.hooks.error.clone().unwrap_or_default());
+            table.own_change_affects_placement = true;
+        }
+    }
+
+    /// Follows the end of an item's release.
+    pub(crate) fn on_released(&mut self, table: &mut ItemTable, at: ItemRef) {
+        table.own_change_affects_placement |= self.given_up.remove(&at).is_some();
+    }
+
+    /// Returns the error of a hook for the status. That of `down` must not hide why the item goes.
+    pub(crate) fn describe_hook_error(&self, at: ItemRef, error: &str) -> String {
+        self.given_up
+            .get(&at)
+            .map_or_else(|| error.to_owned(), |why| format!("{why}; `down` fails too: {error}"))
+    }
+}
 
 impl Items {
     /// Gives up an item at its handler's wish. That is no failure, so the cool-down is the shortest
@@ -124,5 +155,46 @@ impl Items {
 
         self.table.item_mut(at).hooks.not_before = Some(until);
         base.cx.timers.set_earlier(NodeTimer::Item(at), until);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::base::event::{ItemState, Reason};
+    use crate::config::IsolationPolicy;
+    use crate::interface::NodeInput;
+    use crate::io::HookAction;
+    use crate::testing::cluster::{ITEM, SECOND, TestCluster};
+
+    /// Returns a cluster a minute after the holder's service has died so that both hooks fail.
+    fn with_dead_service(isolated: IsolationPolicy) -> TestCluster {
+        let mut cluster = TestCluster::new("abc", |config| {
+            config.systems[0].items[0].checks.clear();
+            config.systems[0].items[0].policy.isolated = isolated;
+        });
+        cluster.run_until(|cluster| cluster.holders() == [0]);
+
+        cluster.broken_assumption = Some("the down hook fails");
+        (cluster.effects.broken, cluster.effects.is_down_broken) = (Some(0), true);
+        cluster.feed(0, NodeInput::Observed { item: ITEM, present: false });
+        cluster.run(60 * SECOND);
+        cluster
+    }
+
+    #[test]
+    fn an_item_without_a_lease_does_not_wait_for_a_down_hook_that_fails() {
+        let mut cluster = with_dead_service(IsolationPolicy::Keep);
+        assert_eq!(cluster.holders(), [1]);
+        let start = cluster.effects.hooks.iter().find(|(at, ..)| *at == 1).expect("b has started it");
+        assert_eq!((start.1, start.3), (HookAction::Alive, Reason::HookFailed));
+
+        cluster.effects.broken = None;
+        cluster.run_until(|cluster| cluster.state(0) == ItemState::Active);
+    }
+
+    #[test]
+    fn an_item_with_a_lease_waits_for_it() {
+        let cluster = with_dead_service(IsolationPolicy::Drop);
+        assert_eq!(cluster.states(), [ItemState::Unclean, ItemState::Standby, ItemState::Standby]);
     }
 }

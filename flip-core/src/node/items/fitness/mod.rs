@@ -57,6 +57,9 @@ pub(crate) struct FitnessTracker {
     links: LinkFaults,
     preflights: PreflightFailures,
     notify: NotifyRuns,
+    /// The items without a lease that this server has given up and still releases, each with the
+    /// reason.
+    given_up: SortedMap<ItemRef, String>,
     /// In a member of the library, its way to readiness, and its part in a rolling update.
     probation: Probation,
     rollout: Rollout,
@@ -76,7 +79,7 @@ impl FitnessTracker {
         (old, new): (&Model, &Model),
         now: Time,
     ) -> (Vec<Option<usize>>, Vec<usize>) {
-        let Self { checks, passes, links, preflights, notify, probation: _, rollout: _ } = self;
+        let Self { checks, passes, links, preflights, notify, given_up, probation: _, rollout: _ } = self;
 
         let has_dropped_fault = links.reindex(to, old, new);
         let has_dropped_preflight = preflights.reindex(to, old, new);
@@ -87,6 +90,7 @@ impl FitnessTracker {
         }
 
         notify.reindex(to);
+        given_up.rekey(|at| to.item(at));
         passes.reindex(to, old, new);
         checks.reindex(to, new, now)
     }
@@ -124,15 +128,20 @@ impl FitnessTracker {
     }
 
     /// Returns how fit this node is for an item, by its health checks, its link state and its
-    /// preflight.
+    /// preflight, unless it is giving the item up.
     pub(super) fn own_fitness(&self, at: ItemRef) -> Fitness {
+        if self.given_up.contains_key(&at) {
+            return Fitness::Unhealthy;
+        }
         self.checks.fitness(at).max(self.links.fitness(at)).max(self.preflights.fitness(at))
     }
 
     /// Returns whether this node passes each of an item's checks, and then whether its link works.
     fn own_check_results(&self, at: ItemRef) -> impl Iterator<Item = bool> {
         let states = self.checks.check_states(at).chain([self.links.fitness(at)]);
-        states.map(|state| state == Fitness::Fit)
+        // No server that fails a check is worse than one that cannot start the item.
+        let is_given_up = self.given_up.contains_key(&at);
+        states.map(move |state| state == Fitness::Fit && !is_given_up)
     }
 
     /// Returns whether a server passes each of an item's [compared](compared_count) checks.
@@ -154,6 +163,7 @@ impl FitnessTracker {
             .chain(self.links.affected_items(config))
             .chain(self.preflights.items().copied())
             .chain(self.notify.items())
+            .chain(self.given_up.keys().copied())
             .chain(held.filter(|at| table.monitor_fault(base, *at).is_some()));
 
         let mut items = SortedMap::new();
@@ -198,13 +208,15 @@ impl FitnessTracker {
         let cx = &base.cx;
         let elsewhere =
             base.gossip.items_unfit_elsewhere(cx).chain(base.items_lacking_quorum().map(|(_, at)| at));
-        self.links.affected_items(&cx.config).chain(self.preflights.items().copied()).chain(elsewhere)
+        let here = self.preflights.items().chain(self.given_up.keys()).copied();
+        self.links.affected_items(&cx.config).chain(here).chain(elsewhere)
     }
 
     fn own_fault(&self, base: &LowerLayers, table: &ItemTable, at: ItemRef) -> Option<FaultKind> {
         let preflight = (self.preflights.fitness(at) != Fitness::Fit).then_some(FaultKind::Preflight);
         let observe = table.monitor_fault(base, at);
-        [self.links.fault(at), self.checks.fault(at), preflight, observe].into_iter().flatten().min()
+        let hooks = self.given_up.contains_key(&at).then_some(FaultKind::Hooks);
+        [self.links.fault(at), self.checks.fault(at), preflight, observe, hooks].into_iter().flatten().min()
     }
 
     /// Returns whether another server to which an item is assigned has published that it is fit for

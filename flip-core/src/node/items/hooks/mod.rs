@@ -79,6 +79,9 @@ impl Items {
         }
 
         self.set_state(base, at, state, reason);
+        if action == HookAction::Down && self.table.item(at).hooks.giving_up {
+            self.fitness.on_giving_up(base, &mut self.table, at);
+        }
         self.call_hook(base, at, action, reason);
     }
 
@@ -226,7 +229,7 @@ impl Items {
     fn on_hook_failed(&mut self, base: &mut LowerLayers, hook: FinishedHook, error: String) {
         let FinishedHook { at, action, giving_up, .. } = hook;
         let item = self.table.item_mut(at);
-        item.hooks.error = Some(error.clone());
+        item.hooks.error = Some(self.fitness.describe_hook_error(at, &error));
 
         // An item that cannot be announced is still here, so this is no reason to give it up.
         let count = if action == HookAction::Announce {
@@ -259,10 +262,9 @@ impl Items {
                 self.stay_as_last_server(base, at, retry_in);
             }
             HookAction::Alive if failures >= fall && base.members.leaving.is_none() => {
-                // The `down` hook undoes what the `alive` hook left half done, before another
-                // server takes the item.
-                self.start_transition(base, at, HookAction::Down, Reason::HookFailed);
+                // The `down` hook undoes what the `alive` hook left half done.
                 self.table.item_mut(at).hooks.giving_up = true;
+                self.start_transition(base, at, HookAction::Down, Reason::HookFailed);
             }
             HookAction::Alive | HookAction::Down => {
                 let item = self.table.item_mut(at);

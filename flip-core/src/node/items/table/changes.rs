@@ -31,6 +31,9 @@ impl Items {
         if from == ItemState::Releasing && to == ItemState::Standby {
             base.members.note_release(&mut base.cx);
         }
+        if from == ItemState::Releasing {
+            self.fitness.on_released(&mut self.table, at);
+        }
         // The leases of active items share one deadline. An item whose state changes leaves that
         // group, and gets its own deadline again.
         base.leases.detach(base.cx.item_index.at(at));

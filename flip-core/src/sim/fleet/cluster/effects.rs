@@ -74,6 +74,8 @@ pub(crate) struct HostEffects {
     pub(crate) check_answers: Vec<CheckAnswer>,
     /// The host on which hooks fail to bring an item up.
     pub(crate) broken: Option<usize>,
+    /// True if they also fail there to take it down.
+    pub(crate) is_down_broken: bool,
     /// The host of each hook that was cancelled.
     pub(crate) cancelled_hooks: Vec<usize>,
     /// The provider of a script's item. It plays the `alive` hooks and `observe`.
@@ -190,6 +192,15 @@ impl TestCluster {
                     fleet.feed(at, NodeInput::HookDone { hook: *id, result: Err(why.into()), delay });
                     return None;
                 }
+            }
+            RunEvent::HookDone { id, action: HookAction::Down, .. }
+                if effects.is_down_broken && effects.broken == Some(at) =>
+            {
+                fleet.feed(
+                    at,
+                    NodeInput::HookDone { hook: *id, result: Err("it is dead".into()), delay: None },
+                );
+                return None;
             }
             RunEvent::Checked { call, result } => *result = self.play_check(at, *call)?,
             RunEvent::Monitored { present, .. } if !effects.observes_services => {

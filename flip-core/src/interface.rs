@@ -121,6 +121,8 @@ pub enum NodeInput<'a> {
     /// The item's `notify` program has started or finished preparing this host as a standby. While
     /// it runs, the item stays on its current holder.
     Preparing { item: ItemId, runs: bool },
+    /// The `alive` hook of an address has begun to wait for answers to its probes.
+    Probing { item: ItemRef },
     /// A command of an item has failed right after its start, or a program's handler has failed.
     CommandFailed { item: ItemId, why: String },
     /// A program's handler wants another member to have its item.

@@ -175,6 +175,7 @@ impl NodeParts {
                 Some(at) => items.fitness.end_notify_wait(&mut items.table, at),
                 None => {}
             },
+            NodeInput::Probing { item } => items.on_probing(base, item),
             NodeInput::CommandFailed { item, why } => {
                 if let Some(at) = base.cx.find_item(item) {
                     items.on_command_failed(base, at, why, now);

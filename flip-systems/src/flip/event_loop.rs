@@ -101,6 +101,8 @@ pub(super) enum Wakeup {
     },
     /// An item's `notify` program has begun or finished preparing this server for the item.
     Preparing(PreparationUpdate),
+    /// The `alive` hook of an address waits for answers to its probes.
+    Probing(ItemRef),
     Request(LoopRequest),
     /// The witness has answered the ping with this nonce.
     WitnessReply(std::io::Result<u16>),
@@ -289,6 +291,7 @@ impl EffectHandler for EventLoop {
             Some(request) = self.inbox.requests.recv() => Wakeup::Request(request),
             message = self.systems.next_message() => Wakeup::Bus(BusOutput::of_message(message)),
             check = self.systems.confirmed() => Wakeup::Bus(BusOutput::of_takeover_check(check)),
+            item = self.systems.reports().next_probe() => Wakeup::Probing(item),
             (item, result) = self.systems.reports().next_preflight() => Wakeup::Preflight { item, result },
         }
     }
@@ -339,6 +342,11 @@ impl EffectHandler for EventLoop {
             }
             Wakeup::Preparing(PreparationUpdate { item, is_preparing }) => {
                 driver.deliver(self, NodeInput::Preparing { item, runs: is_preparing });
+            }
+            Wakeup::Probing(item) => {
+                if let Some(item) = self.systems.locate(item) {
+                    driver.deliver(self, NodeInput::Probing { item });
+                }
             }
             Wakeup::Bus(output) => self.forward_bus_output(driver, output),
             Wakeup::WitnessReply(Ok(nonce)) => driver.deliver(self, NodeInput::WitnessAnswered { nonce }),

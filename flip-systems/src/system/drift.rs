@@ -67,6 +67,9 @@ pub struct Drift {
     /// The services of which a unit's main process has exited.
     exits: Mutex<BTreeSet<ItemRef>>,
     exit_ready: Notify,
+    /// The addresses whose `alive` hook has begun to wait for answers to its probes.
+    probes: Mutex<BTreeSet<ItemRef>>,
+    probe_ready: Notify,
 }
 
 /// The kind of a report. A later one replaces an earlier one of the same kind that was not taken
@@ -132,6 +135,16 @@ impl Drift {
 
     pub(crate) async fn next_exit(&self) -> ItemRef {
         wait_for(&self.exit_ready, || lock(&self.exits).pop_first()).await
+    }
+
+    #[cfg(feature = "ip")]
+    pub(crate) fn report_probe(&self, item: ItemRef) {
+        lock(&self.probes).insert(item);
+        self.probe_ready.notify_one();
+    }
+
+    pub(crate) async fn next_probe(&self) -> ItemRef {
+        wait_for(&self.probe_ready, || lock(&self.probes).pop_first()).await
     }
 
     pub(crate) async fn next_change(&self) -> (ItemRef, bool) {

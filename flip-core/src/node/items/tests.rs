@@ -504,6 +504,24 @@ fn repairs_are_counted_until_a_quiet_period() {
     assert_eq!(times, [1, 2, 3, 1, 2]);
 }
 
+#[test]
+fn a_hook_that_waits_for_its_probe_takes_no_slot() {
+    let hooks = HookSettings { parallel: 1, ..HookSettings::default() };
+    let mut alone = SingleNode::with(3, hooks, |config| config.systems[0].release = ReleaseMechanism::Kernel);
+    alone.feed(Input::Timeout);
+    assert_eq!(alone.running.len(), 1);
+
+    let item = alone.running[0].item;
+    for _ in 0..2 {
+        alone.node.handle_input(NodeInput::Probing { item }, alone.now);
+        alone.feed(Input::Timeout);
+        assert_eq!(alone.running.len(), 2);
+    }
+
+    alone.end(Ok(()));
+    assert_eq!(alone.running.len(), 1, "its end frees no second slot");
+}
+
 /// The server that gave an item up is the only one left for it: it does not wait for the whole
 /// pause.
 #[test]

@@ -27,6 +27,8 @@ use crate::wire::message::{Leave, Message};
 pub(crate) struct LeaveState {
     /// When the departure began.
     pub(crate) since: Time,
+    /// When a successor has last taken an item over; none if none has.
+    pub(crate) last_handover: Option<Time>,
     /// When the config has last got a new server during the departure. `voters/stopping.rs` then
     /// waits anew, so that this server has time to come up.
     pub(crate) admitted_at: Option<Time>,

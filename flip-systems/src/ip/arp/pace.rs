@@ -44,6 +44,8 @@ const ARP_BUDGET_PER_SECOND: usize = 7;
 /// With more addresses than this, their first announcements alone are too many for a switch that
 /// limits ARP. The budget then grows with the number of addresses.
 const MAX_ADDRESSES_FOR_FIXED_BUDGET: usize = 12;
+/// At a lower rate, the lease of an address could end while it waits for its probe.
+const MIN_PROBE_RATE: u32 = 160;
 /// The pause before a slow repeat, in which a limit of 15 packets a second makes room for it.
 const SLOW_REPEAT_DELAY: Duration = Duration::from_millis(100);
 
@@ -97,6 +99,8 @@ pub(crate) struct Pacer<K> {
     /// Addresses that still await their slow repeat.
     slow_repeats: BTreeSet<K>,
     last_sent_at: Time,
+    /// The earliest time for the first probe of another item.
+    next_probe_at: Time,
 }
 
 /// A leaky bucket that counts all ARP packets and limits the deferrable ones. It holds three fifths
@@ -183,6 +187,14 @@ impl<K: Copy + Default + Ord> Pacer<K> {
         if frames > 0 {
             self.last_sent_at = now;
         }
+    }
+
+    /// Returns how long the first probe of an item has to wait. Items are probed at the rate at
+    /// which they can be announced.
+    pub(crate) fn reserve_probe(&mut self, now: Time) -> Duration {
+        let at = self.next_probe_at.max(now);
+        self.next_probe_at = at + Duration::from_secs(1) / self.rate.max(MIN_PROBE_RATE);
+        at.since(now)
     }
 
     /// Returns until when deferrable frames must wait; `None` if they may be sent now.

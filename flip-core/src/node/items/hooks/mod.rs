@@ -127,13 +127,27 @@ impl Items {
         base.cx.emit(Effect::Hook(call));
     }
 
+    /// Frees the slot of an `alive` hook that only waits, so that many addresses move as fast as
+    /// their probes may be sent. A hook that goes on to run a script keeps it.
+    pub(crate) fn on_probing(&mut self, base: &LowerLayers, at: ItemRef) {
+        let is_plain_address = base.cx.config.has_item(at) && !base.cx.config.systems[at.system].has_script();
+        if is_plain_address
+            && matches!(self.table.running_hook(at), Some((_, HookAction::Alive)))
+            && std::mem::take(&mut self.table.item_mut(at).hooks.has_slot)
+        {
+            self.table.queue.hook_finished(at.system, HookAction::Alive);
+        }
+    }
+
     /// Handles the result of a hook: changes the state of its item, or schedules a retry.
     pub(crate) fn on_hook_done(&mut self, base: &mut LowerLayers, hook: u64, result: Result<(), String>) {
         let Some((at, action)) = self.table.hooks.finish(hook) else {
             // A `post` hook belongs to no item, but has its id from the same counter.
             return self.on_post_done(base, hook, result);
         };
-        self.table.queue.hook_finished(at.system, action);
+        if std::mem::take(&mut self.table.item_mut(at).hooks.has_slot) {
+            self.table.queue.hook_finished(at.system, action);
+        }
         self.table.schedule(at);
 
         let hooks = &mut self.table.item_mut(at).hooks;
@@ -334,6 +348,7 @@ impl LocalItem {
         );
 
         self.hooks.running = Some(id);
+        self.hooks.has_slot = true;
         self.hooks.not_before = None;
         // Either hook does what a pending restart was to do.
         self.hooks.restart.take_if(|_| action != HookAction::Announce);

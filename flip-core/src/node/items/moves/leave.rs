@@ -5,9 +5,12 @@
 //!    the *successor*, the item's new server, and then runs the `down` hook.
 //! 3. Once `Items::is_ready_to_leave`, the loop sends the leave message.
 
+use std::time::Duration;
+
 use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::limits;
+use crate::base::time::Time;
 use crate::config::{OnExit, SystemKind};
 use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
@@ -15,6 +18,16 @@ use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::moves::duplicate_holders::DuplicateResolution;
 use crate::node::membership::leaving::LeaveState;
+
+/// The longest wait of a leaving server for its successors. It leaves the last hooks their time
+/// within the minute that flip's unit allows for a stop.
+const MAX_HANDOVER_TIME: Duration = Duration::from_secs(45);
+
+/// Returns until when a leaving server waits for its successors: as long as they keep taking items.
+fn handover_deadline(leaving: &LeaveState) -> Time {
+    let last_progress = leaving.last_handover.unwrap_or(leaving.since);
+    (last_progress + limits::HANDOVER_TIMEOUT).min(leaving.since + MAX_HANDOVER_TIME)
+}
 
 impl Items {
     /// Begins the departure of this node: it first hands over its items, then sends its leave
@@ -41,14 +54,14 @@ impl Items {
     }
 
     /// Releases an item because this node leaves. If a successor is about to take the item, the
-    /// release waits until the successor holds it, for at most `HANDOVER_TIMEOUT`.
+    /// release waits until the successor holds it, as long as `handover_deadline` allows.
     pub(crate) fn release_for_shutdown(&mut self, base: &mut LowerLayers, at: ItemRef) {
-        let since = base.members.leaving.as_ref().map_or(base.cx.now, |leaving| leaving.since);
+        let deadline = base.members.leaving.as_ref().map_or(base.cx.now, handover_deadline);
         // Waiting helps only if a successor can take the item while it is still here. That is not
         // so for an item with a lease, which only one server may hold at a time. And only the items
         // of a `Shard` system move: a replicated item needs no successor.
         let may_wait = self.table.local_state(at) == ItemState::Active
-            && base.cx.now.since(since) < limits::HANDOVER_TIMEOUT
+            && base.cx.now < deadline
             && !base.needs_lease(at)
             && base.cx.config.systems[at.system].kind == SystemKind::Shard
             && base.members.has_quorum
@@ -60,6 +73,11 @@ impl Items {
             if self.resolve_duplicate_holders(base, at) == DuplicateResolution::Keep {
                 return self.stop_announcing(base, at);
             }
+        }
+
+        if may_wait && let Some(leaving) = &mut base.members.leaving {
+            leaving.last_handover = Some(base.cx.now);
+            base.cx.timers.set(NodeTimer::Handover, handover_deadline(leaving));
         }
 
         // The node stops trying after as many failures as the system's setting `fall` allows (see
@@ -84,5 +102,40 @@ impl Items {
                 || self.stays_on_host_at_shutdown(base, at)
                 || self.has_stop_failed_for_good(base, at)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::base::limits::HANDOVER_TIMEOUT;
+    use crate::testing;
+    use crate::testing::cluster::{MS, SECOND, TestCluster};
+
+    /// Returns a cluster in which a has begun to leave, and b takes its 20 items one at a time.
+    fn leaving() -> TestCluster {
+        let mut cluster = TestCluster::fixed_config("abc", |config| {
+            config.systems[0].items = testing::items(40);
+            config.systems[0].hooks.parallel = 1;
+            config.servers[2].systems.clear();
+        });
+        cluster.run(3 * SECOND);
+        cluster.effects.emptied.clear();
+        cluster.block_hooks();
+        cluster.feed(0, crate::interface::NodeInput::Leave);
+        cluster
+    }
+
+    #[test]
+    fn a_leaving_server_waits_while_its_successor_makes_progress() {
+        let mut cluster = leaving();
+        let began = cluster.now;
+        while cluster.is_running(0) && cluster.now.since(began) < 3 * HANDOVER_TIMEOUT {
+            cluster.run(MS(450));
+            cluster.release_first_hook();
+        }
+        cluster.release_hooks();
+
+        cluster.run_until(|cluster| !cluster.is_running(0));
+        assert!(cluster.effects.emptied.is_empty(), "{:?}", cluster.effects.emptied);
     }
 }

@@ -41,6 +41,8 @@ pub(crate) struct LocalItem {
 pub(crate) struct HookRuns {
     /// The id of the hook that is running.
     pub(crate) running: Option<u64>,
+    /// True if that hook counts towards `parallel`.
+    pub(crate) has_slot: bool,
     /// When its last `alive` hook began.
     pub(crate) alive_started_at: Option<Time>,
     /// Number of failed `alive` or `down` hooks in a row.

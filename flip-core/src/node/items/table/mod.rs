@@ -287,7 +287,7 @@ impl ItemTable {
         assert!(self.items.iter().map(Vec::len).eq(lengths), "each item of the config has a slot");
         assert!(self.unsettled.iter().chain(&self.moving).all(|at| config.has_item(*at)));
 
-        let mut running = 0;
+        let (mut running, mut with_slot) = (0, 0);
         for at in config.item_refs() {
             let is_in_standby = self.item(at).state == ItemState::Standby;
             assert_eq!(self.with_local_state.contains(&at), !self.slot(at).has_default_state(), "{at:?}");
@@ -296,9 +296,10 @@ impl ItemTable {
             if let Some((hook, action)) = self.running_hook(at) {
                 assert_eq!(self.hooks.get(hook), Some((at, action)));
                 running += 1;
+                with_slot += usize::from(self.item(at).hooks.has_slot);
             }
         }
         assert_eq!(self.hooks.len(), running, "each running hook is that of its item");
-        assert_eq!(self.queue.running_hooks(), running, "each running hook has a slot");
+        assert_eq!(self.queue.running_hooks(), with_slot, "each slot is that of a running hook");
     }
 }

@@ -49,6 +49,13 @@ impl IpManager {
         }
         let Some(wait) = self.start_probing(item) else { return Ok(()) };
 
+        // The hook keeps its slot until its turn, so only a few hooks queue for one.
+        let delay = self.lock().announcer.pacer.reserve_probe(clock::now());
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
+        self.core_reports.report_probe(self.lock().items[item].item_ref);
+
         // These four reasons are planned moves, in which another server still holds the item. A
         // duplicate of the virtual MAC address does not block such a move, because it affects the
         // current holder as well.

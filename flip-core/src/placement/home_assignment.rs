@@ -35,22 +35,32 @@ enum HomeRule {
 }
 
 impl Homes {
+    /// With `spread_systems`, this computes the homes of all earlier systems too. So do not call it
+    /// for each system, but [`Self::of_all`].
     pub(crate) fn new(config: &Model, system: usize) -> Self {
-        if !config.rules.spread_systems {
-            return Self::over(config, system, members(config, system));
+        if config.rules.spread_systems {
+            return Self::of_all(config).nth(system).unwrap_or_default();
         }
+        Self::over(config, system, members(config, system))
+    }
 
-        // The homes of this system depend on the loads from all systems before it, so those are
-        // computed first.
-        let mut loads = vec![0usize; config.servers.len()];
-        let mut homes = Self::default();
-        for current in 0..=system {
-            let mut members = members(config, current);
-            members.sort_by_key(|member| loads[*member]);
-            homes = Self::over(config, current, members);
+    /// Returns the homes of each system.
+    pub(crate) fn of_all(config: &Model) -> impl Iterator<Item = Self> {
+        let mut loads = vec![0; config.servers.len()];
+        (0..config.systems.len()).map(move |system| {
+            let homes = Self::after(config, system, &loads);
             homes.add_loads_to(&mut loads);
+            homes
+        })
+    }
+
+    /// Returns the homes of a system, given each server's load from the systems before it.
+    pub(crate) fn after(config: &Model, system: usize, earlier_loads: &[usize]) -> Self {
+        let mut members = members(config, system);
+        if config.rules.spread_systems {
+            members.sort_by_key(|member| earlier_loads[*member]);
         }
-        homes
+        Self::over(config, system, members)
     }
 
     /// Returns the homes of a system whose items are assigned to `members` in this order.
@@ -232,8 +242,8 @@ pub(super) fn overloaded_server(config: &Model) -> Option<usize> {
 /// Returns the first server that is home to the most items, and their number.
 fn busiest_home(config: &Model) -> Option<(usize, usize)> {
     let mut loads = vec![0usize; config.servers.len()];
-    for system in 0..config.systems.len() {
-        Homes::new(config, system).add_loads_to(&mut loads);
+    for homes in Homes::of_all(config) {
+        homes.add_loads_to(&mut loads);
     }
     loads.into_iter().enumerate().max_by_key(|(server, load)| (*load, Reverse(*server)))
 }

@@ -103,10 +103,11 @@ pub(crate) fn plan_for_model(
 }
 
 pub(crate) fn place_all(config: &Model, state: &ClusterState) -> Vec<Vec<Holders>> {
-    (0..config.systems.len())
-        .map(|system| {
+    Homes::of_all(config)
+        .enumerate()
+        .map(|(system, homes)| {
             let cluster = HypotheticalCluster { config, state, failed_server: None };
-            SystemRules::new(config, system, cluster).place(Homes::new(config, system), state.steady).to_vec()
+            SystemRules::new(config, system, cluster).place(homes, state.steady).to_vec()
         })
         .collect()
 }

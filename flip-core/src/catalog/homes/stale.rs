@@ -10,12 +10,11 @@
 //! note does not match the real members, the homes are *stale*, and `node::replica::rebalance`
 //! stores the result of `rebalance`.
 
-use super::{Receivers, target_homes};
+use super::{Receivers, SystemPass, target_homes};
 use crate::base::hash::finalize_u64;
 use crate::catalog::entry::{CatalogKey, HomeKey};
 use crate::catalog::store::Catalog;
 use crate::config::{Model, SystemKind};
-use crate::placement::Homes;
 
 /// Returns the new notes for the systems whose members differ between `before` and `after`.
 ///
@@ -47,23 +46,23 @@ pub(crate) fn needs_rebalance(config: &Model, system: usize, catalog: &Catalog) 
 /// Items that an operator placed stay.
 pub(crate) fn rebalance(config: &Model, catalog: &Catalog) -> Vec<(CatalogKey, String)> {
     let mut to_store = Vec::new();
+    let mut pass = SystemPass::new(config, config);
     for (at, system) in config.systems.iter().enumerate() {
-        if !needs_rebalance(config, at, catalog) {
-            continue;
+        let mut wanted = None;
+        if needs_rebalance(config, at, catalog) {
+            to_store.push((members_note(&system.name), members_note_text(config, at, catalog)));
+            wanted = target_homes(&pass, config, at, catalog, Receivers::AllMembers);
         }
-        to_store.push((members_note(&system.name), members_note_text(config, at, catalog)));
 
-        let Some(wanted) = target_homes(config, config, at, catalog, Receivers::AllMembers) else { continue };
-        // The present homes are even already, so only the note has to be corrected.
-        if wanted == Homes::new(config, at).to_vec() {
-            continue;
-        }
-        for (item, home) in system.items.iter().zip(wanted) {
+        // If the present homes are even already, only the note has to be corrected.
+        let wanted = wanted.filter(|wanted| *wanted != pass.old_homes[at].to_vec());
+        for (item, home) in system.items.iter().zip(wanted.unwrap_or_default()) {
             if item.prefer.is_none() && item.home != Some(home) {
                 let key = HomeKey::Home { system: &system.name, item: &item.name }.encode();
                 to_store.push((key, config.servers[home].id.clone()));
             }
         }
+        pass.finish(config, at);
     }
     to_store
 }

@@ -66,9 +66,8 @@ pub(crate) struct Assignment {
 impl Assignment {
     /// Returns an assignment of all items to no server.
     pub(super) fn new(config: &Model) -> Self {
-        let homes = (0..config.systems.len()).map(|system| Homes::new(config, system));
         Self {
-            placement: homes.map(Placement::nowhere).collect(),
+            placement: Homes::of_all(config).map(Placement::nowhere).collect(),
             awaits_homes: config.systems.iter().map(awaits_first_round).collect(),
             is_pending: true,
             ..Self::default()
@@ -92,8 +91,7 @@ impl Assignment {
         } = self;
 
         let former = std::mem::take(placement);
-        for (system, (origin, changes)) in to.origins().enumerate() {
-            let homes = Homes::new(config, system);
+        for (homes, (origin, changes)) in Homes::of_all(config).zip(to.origins()) {
             let new_server = (!to.keeps_servers()).then_some(|server| to.server(server));
             placement.push(match origin {
                 Some(origin) => former[origin].carried_over(homes, changes, new_server),

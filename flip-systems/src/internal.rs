@@ -1,6 +1,7 @@
 //! The interface for flip's own crates. **Nothing here is stable:** it may change in any release.
 
 pub use crate::flip::systems::Systems;
+pub use crate::linux::mark::{HostMark, MAX_MARKS};
 pub use crate::linux::sys::return_memory;
 pub use crate::linux::{clock, privileges};
 #[cfg(feature = "ip")]

@@ -20,6 +20,7 @@ use anyhow::{Context, anyhow};
 use flip_core::catalog;
 use flip_core::config::{OnExit, ReleaseMechanism};
 use flip_systems::flip::files::{ConfigBundle, stored_catalog};
+use flip_systems::internal::{HostMark, MAX_MARKS};
 use flip_systems::ip;
 use rustix::fs::{FlockOperation, flock};
 
@@ -113,11 +114,27 @@ impl Guards {
 }
 
 fn remove_addresses(args: &ReleaseArgs, bundle: Option<&ConfigBundle>) -> Outcome {
-    // Servers that share a host mark their addresses by their position among those servers.
-    let position_on_host = bundle.map(|bundle| bundle.config.position_on_host());
+    let mut marks = match bundle {
+        Some(bundle) => vec![config::last_mark(&bundle.config, &args.state)],
+        None => Vec::from_iter(0..usize::from(MAX_MARKS)),
+    };
+    // This server's daemon does not run, so such a mark is that of another cluster.
+    marks.retain(|mark| args.force || !HostMark::is_held(*mark));
+
     // `release_items` spares the connections that are still draining after a graceful stop.
     let release = if args.unless_restarted { ip::release_items } else { ip::release };
-    let found = release(position_on_host).context("cannot list the addresses of this host")?;
+    let found = if marks.len() == usize::from(MAX_MARKS) {
+        // One pass will do for all. On a router, each takes long.
+        release(None)
+    } else {
+        marks
+            .into_iter()
+            .map(Some)
+            .map(release)
+            .collect::<io::Result<Vec<_>>>()
+            .map(|all| all.into_iter().flatten().collect())
+    };
+    let found = found.context("cannot list the addresses of this host")?;
 
     let failures = print_results(&found)?;
     Ok(ExitCode::from(if failures > 0 { EXIT_INCOMPLETE } else { 0 }))

@@ -11,9 +11,10 @@ mod host_warnings;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use flip_core::config::ConfigProblem;
+use flip_core::config::{Config, ConfigProblem};
 use flip_systems::Registry;
 use flip_systems::flip::files::{self, ConfigBundle, ConfigFiles, ReadError, UnlistedHost};
+use flip_systems::internal::HostMark;
 
 use crate::cli::{ConfigArgs, StateArgs};
 use crate::{import, paths};
@@ -64,6 +65,12 @@ fn read(files: &ConfigFiles) -> Result<ConfigBundle, ConfigLoadError> {
 /// Returns the folder in the state dir that belongs to the server of a config.
 fn server_dir(files: &ConfigFiles, state: &StateArgs) -> Option<PathBuf> {
     Some(paths::server_dir(&paths::state_dir(state).ok()?, &files.server_id()?))
+}
+
+/// Returns the mark under which the daemon of a config has last added addresses.
+pub fn last_mark(config: &Config, state: &StateArgs) -> usize {
+    let dir = paths::state_dir(state).map(|dir| paths::server_dir(&dir, &config.my().id));
+    dir.ok().and_then(|dir| HostMark::stored(&dir)).unwrap_or_else(|| config.position_on_host())
 }
 
 /// Warns of interfaces that this host lacks, and of servers that it cannot reach.

@@ -260,7 +260,7 @@ impl Daemon {
         }
 
         // Sockets and scripts.
-        let builder = Flip::builder(Arc::clone(&config)).bind().await?;
+        let builder = Flip::builder(Arc::clone(&config)).server_dir(&paths.server_dir).bind().await?;
         let mut socket = UnixApiListener::bind(&paths.socket)?;
         let mut read_only_socket = UnixApiListener::bind_read_only(&paths);
         let tcp = match &config.admin {

@@ -50,7 +50,7 @@ pub(super) async fn release_all(files: GuardFiles, restart_follows: bool) -> any
     }
 
     let (lease, began) = (files.read_lease(), clock::now());
-    let engine = daemon.engine.restore(records.iter().map(|(_, record)| &record.item))?;
+    let engine = daemon.engine.restore(files.dir(), records.iter().map(|(_, record)| &record.item))?;
     let release = Arc::new(Release { files, engine, lease, began, restart_follows });
 
     let tasks: JoinSet<_> =

@@ -27,6 +27,7 @@ use super::registry::Registry;
 use super::systems::Systems;
 use super::{Error, Flip, Program};
 use crate::check::{Checks, Scripts};
+use crate::linux::mark::HostMark;
 use crate::lua::{Engine, LuaChecks};
 use crate::net::udp::{UdpPort, bind_local, first_local_address, is_local_address};
 use crate::net::witness::Witness;
@@ -35,6 +36,7 @@ use crate::net::witness::Witness;
 pub struct Builder {
     config: Arc<Config>,
     registry: Registry,
+    mark: Arc<HostMark>,
     engine: Option<Arc<Engine>>,
     checks: Option<Arc<dyn Scripts>>,
     program: Box<dyn Program>,
@@ -54,6 +56,7 @@ impl Builder {
     pub(super) fn new(config: Arc<Config>) -> Self {
         let (handle, inbox) = handle::channel(Arc::clone(&config));
         Self {
+            mark: Arc::new(HostMark::new(config.position_on_host(), None)),
             config,
             registry: Registry::default(),
             engine: None,
@@ -77,6 +80,14 @@ impl Builder {
         self
     }
 
+    /// Keeps the mark of the node's addresses in this folder. Call it before `scripts`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn server_dir(mut self, dir: &std::path::Path) -> Self {
+        self.mark = Arc::new(HostMark::new(self.config.position_on_host(), Some(dir)));
+        self
+    }
+
     /// Runs these scripts where the config names them: as hooks, after plans, and as health checks.
     /// [`Engine::replace`] can replace them later, even if there are none yet.
     ///
@@ -92,6 +103,7 @@ impl Builder {
         let engine = Engine::new(setup)
             .map_err(|source| Error::Kernel { doing: "start the script threads", source })?;
 
+        engine.use_mark(&self.mark);
         self.engine = Some(Arc::new(engine));
         Ok(self)
     }
@@ -304,6 +316,7 @@ impl Builder {
         let Self { config, mut registry, checks: mut check_scripts, program, ports, handle, inbox, .. } =
             self;
 
+        registry.mark = Some(self.mark);
         let script_rules = self.engine.as_ref().map(|engine| engine.rules());
         if let Some(engine) = self.engine {
             if check_scripts.is_none() {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use flip_core::config::{Config, HANDLERS, RUN_HANDLERS, System as SystemSpec};
 
+use crate::linux::mark::HostMark;
 use crate::lua::{Engine, LuaPost, LuaSystem, ServiceSystem};
 use crate::run::RunSystem;
 use crate::system::bus::Bus;
@@ -27,6 +28,9 @@ pub struct Registry {
     /// Its scripts are handlers as well, unless another one has the name.
     lua: Option<Arc<Engine>>,
     posts: BTreeMap<String, Arc<dyn Post>>,
+    /// The only owner of a node's mark. So that is free when the node ends, and not only when its
+    /// last task does.
+    pub(super) mark: Option<Arc<HostMark>>,
 }
 
 impl Default for Registry {
@@ -37,7 +41,7 @@ impl Default for Registry {
             Box::new(crate::ip::Ip),
             Box::new(Memory::default()),
         ];
-        let mut registry = Self { handlers, lua: None, posts: BTreeMap::new() };
+        let mut registry = Self { handlers, lua: None, posts: BTreeMap::new(), mark: None };
         let (run_up, run_down) = RUN_HANDLERS;
         registry.register_with(run_up, run_down, |_| RunSystem::default());
         registry

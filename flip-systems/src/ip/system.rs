@@ -68,7 +68,9 @@ impl Handler for Ip {
         let mut assigned_items = AssignedItems::default();
         // The mark (`IFA_PROTO`) identifies this daemon's addresses in the kernel. It differs from
         // the marks of the *siblings*, the other flip daemons on this host.
-        let mark = address::mark(systems.first().map_or(0, |assigned| assigned.siblings));
+        let claimed = bus.mark.upgrade().map(|mark| mark.claim()).transpose();
+        let claimed = claimed.map_err(|source| OpenError::Kernel { doing: "mark the addresses", source })?;
+        let mark = address::mark(claimed.or(systems.first().map(|assigned| assigned.siblings)).unwrap_or(0));
         for assigned in systems {
             assigned_items.push_system(assigned, mark)?;
         }

@@ -22,6 +22,7 @@ use netlink_packet_route::link::{
 use netlink_packet_route::route::{RouteAddress, RouteAttribute};
 use netlink_sys::protocols::NETLINK_ROUTE;
 
+use super::mark::MAX_MARKS;
 pub use crate::linux::mac::Mac;
 use crate::linux::netlink::{Netlink, messages};
 use crate::linux::netlink_socket::Subscription;
@@ -89,9 +90,6 @@ pub fn default_gateways() -> io::Result<Vec<IpAddr>> {
     });
     Ok(gateways.filter(|gateway| !is_link_local(*gateway)).collect())
 }
-
-/// How many daemons a host may have. Each marks its addresses with a number of its own.
-pub(crate) const MAX_MARKS: u8 = 16;
 
 /// The metric of hidden addresses, which only serve connections that are being drained (the module
 /// `tcp::drain`). Each daemon on a host adds its own number to this base. Older releases recognise

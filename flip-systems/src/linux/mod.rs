@@ -13,6 +13,7 @@ pub mod host;
 pub mod interfaces;
 #[cfg(feature = "ip")]
 pub(crate) mod mac;
+pub(crate) mod mark;
 #[cfg(feature = "ip")]
 mod netfilter_attributes;
 #[cfg(feature = "ip")]

@@ -25,6 +25,7 @@ use super::limits::ScriptLimits;
 use super::recording::Recording;
 use super::script::{Script, Scripts};
 use super::validation;
+use crate::linux::mark::HostMark;
 use crate::process::hook_run::HookRun;
 use crate::system::token::{fencing_token, with_token};
 
@@ -221,6 +222,11 @@ impl Engine {
         let context = EngineContext::new(&setup).map_err(|error| std::io::Error::other(error.to_string()))?;
 
         Ok(Self { runtime: Some(runtime), shared: Arc::new(context), reloads: watch::Sender::default() })
+    }
+
+    /// Lets scripts add addresses under the mark of a node.
+    pub(crate) fn use_mark(&self, mark: &Arc<HostMark>) {
+        self.shared.mark.get_or_init(|| Arc::downgrade(mark));
     }
 
     /// Returns the current script of this name.

@@ -2,7 +2,7 @@
 //! file and the scripts on disk, which may have been edited since the daemon has read them.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use super::library::Source;
 use super::{
     Engine, EngineSetup, Script, ScriptCall, ScriptHook, ScriptLimits, ScriptOutcome, Scripts, reason,
 };
+use crate::linux::mark::HostMark;
 use crate::process::external;
 use crate::process::launcher::Launcher;
 use crate::system::Context;
@@ -60,7 +61,11 @@ impl SavedEngine {
     ///
     /// # Errors
     /// When threads cannot be started.
-    pub fn restore<'a>(&self, items: impl Iterator<Item = &'a SavedItem>) -> std::io::Result<Engine> {
+    pub fn restore<'a>(
+        &self,
+        server_dir: &Path,
+        items: impl Iterator<Item = &'a SavedItem>,
+    ) -> std::io::Result<Engine> {
         let mut scripts = self.config_dir.as_deref().map(Scripts::for_config_in).unwrap_or_default();
         for (name, source) in &self.files {
             match Script::compile_with(name, source.clone(), &|module| Ok(self.files.get(module).cloned())) {
@@ -70,7 +75,8 @@ impl SavedEngine {
         }
 
         let limits = ScriptLimits { memory: self.memory, steps: self.steps, unsafe_lua: self.unsafe_lua };
-        let setup = EngineSetup { siblings: self.siblings, scripts, limits, ..EngineSetup::new(&self.node) };
+        let siblings = HostMark::stored(server_dir).unwrap_or(self.siblings);
+        let setup = EngineSetup { siblings, scripts, limits, ..EngineSetup::new(&self.node) };
         let engine = Engine::new(setup)?;
 
         for item in items {

@@ -23,6 +23,8 @@ use flip_core::internal::limits;
 use flip_runtime::os::lock;
 use tokio::sync::Notify;
 
+use crate::linux::mark::HostMark;
+
 pub use crate::aliases::system_bus::*;
 
 /// How many messages may wait for the loop. It takes them as fast as it can, so this only has to
@@ -75,6 +77,8 @@ pub struct Bus {
     numbers: Mutex<Vec<usize>>,
     /// The state that the ip systems on this bus share. Only they know its type.
     pub(crate) ip_state: Mutex<Option<Weak<dyn Any + Send + Sync>>>,
+    /// The mark of the node's addresses. Systems that no node has opened have none.
+    pub(crate) mark: Weak<HostMark>,
     /// True if the draining connections have changed since they were last passed to the node.
     #[cfg(feature = "ip")]
     pub(crate) draining_changed: AtomicBool,
@@ -96,6 +100,10 @@ pub struct TakeoverCheckResult {
 }
 
 impl Bus {
+    pub(crate) fn with_mark(mark: Weak<HostMark>) -> Self {
+        Self { mark, ..Self::default() }
+    }
+
     /// Returns the number of the server at this position of the current config.
     #[must_use]
     pub fn number(&self, position: usize) -> usize {

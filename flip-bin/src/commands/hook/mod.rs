@@ -82,7 +82,8 @@ pub fn run(args: &HookRunArgs) -> Outcome {
     secrets.add_fields_of(&settings_of(spec, item).into());
 
     let host = Arc::new(StandaloneHost::new(Arc::clone(&config)));
-    let setup = EngineSetup { host, log: Arc::new(StdoutLog(secrets)), ..EngineSetup::of(&config, scripts) };
+    let (log, siblings) = (Arc::new(StdoutLog(secrets)), config::last_mark(&config, &args.state));
+    let setup = EngineSetup { host, log, siblings, ..EngineSetup::of(&config, scripts) };
     let engine = Arc::new(Engine::new(setup)?);
     engine.set_contexts(&config);
     if args.answers.is_some() || args.record.is_some() {

@@ -13,6 +13,7 @@ mod misconfigured;
 mod networks;
 mod on_exit;
 mod routed;
+mod two_clusters;
 mod typos;
 mod via;
 mod vip;

@@ -18,6 +18,7 @@ use flip_core::id::ItemRef;
 use super::Systems;
 use super::table::{InstanceChanges, InstanceSpec, SystemTable};
 use crate::flip::registry::Registry;
+use crate::system::Bus;
 use crate::system::{Leftover, OpenError, System, SystemAssignment, SystemReport};
 
 impl Systems {
@@ -44,7 +45,7 @@ impl Systems {
             table: SystemTable::new(config),
             posts: BTreeMap::new(),
             drift: Arc::default(),
-            bus: Arc::default(),
+            bus: Arc::new(Bus::with_mark(registry.mark.as_ref().map(Arc::downgrade).unwrap_or_default())),
             leftovers: Vec::new(),
             siblings: config.position_on_host(),
             me: config.me,

@@ -44,7 +44,8 @@ use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressMessage, AddressProtocol, AddressScope, CacheInfo,
 };
 
-use crate::linux::interfaces::{HIDDEN_METRIC_BASE, MAX_MARKS, address_of, has_flag, hidden_address_owner};
+use crate::linux::interfaces::{HIDDEN_METRIC_BASE, address_of, has_flag, hidden_address_owner};
+use crate::linux::mark::MAX_MARKS;
 
 /// The IFA_PROTO of flip's addresses, which identifies who added them. Linux keeps it since 5.18,
 /// and uses the values 1 to 3 itself.

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
 
 use flip_core::config::HookContext;
@@ -17,6 +17,7 @@ use tokio::sync::Semaphore;
 
 use super::{CallReport, EngineSetup, ScriptCall, ScriptHook, ScriptOutcome};
 use crate::ip::ScriptAddresses;
+use crate::linux::mark::HostMark;
 use crate::lua::api::ApiContext;
 use crate::lua::api::cache::Cache;
 use crate::lua::api::locks::LockTable;
@@ -49,9 +50,9 @@ pub(in crate::lua) struct EngineContext {
     /// The id of this server.
     pub(in crate::lua) node: String,
     pub(in crate::lua) measure_cpu: bool,
-    /// How many servers before this one in the config share its host. The mark on the addresses
-    /// that this daemon adds is derived from it, which tells them from those of the other daemons.
+    /// The mark of the addresses that scripts add, if no node runs them.
     pub(in crate::lua) siblings: usize,
+    pub(super) mark: OnceLock<Weak<HostMark>>,
     /// The names of the systems with `"context": "host"`.
     pub(in crate::lua) host_systems: Mutex<BTreeSet<String>>,
     addresses: OnceLock<Result<ScriptAddresses, String>>,
@@ -84,6 +85,7 @@ impl EngineContext {
             node: setup.node.clone(),
             measure_cpu: setup.account,
             siblings: setup.siblings,
+            mark: OnceLock::new(),
             host_systems: Mutex::default(),
             addresses: OnceLock::new(),
             prelude: sandbox::compile_prelude()?,
@@ -106,7 +108,11 @@ impl EngineContext {
 
     /// Returns the addresses for `flip.ip`, which are opened when a script first uses them.
     pub(in crate::lua) fn addresses(&self) -> Result<&ScriptAddresses, String> {
-        self.addresses.get_or_init(|| ScriptAddresses::open(self.siblings)).as_ref().map_err(Clone::clone)
+        let open = || {
+            let claimed = self.mark.get().and_then(Weak::upgrade).map(|mark| mark.claim()).transpose();
+            ScriptAddresses::open(claimed.map_err(|error| error.to_string())?.unwrap_or(self.siblings))
+        };
+        self.addresses.get_or_init(open).as_ref().map_err(Clone::clone)
     }
 
     /// Returns the way to start the programs of a system's scripts.

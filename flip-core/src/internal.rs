@@ -14,6 +14,7 @@ pub use crate::config::reference::editions::{EDITIONS, sections_of};
 pub use crate::config::reference::kinds::{ValueKind, kinds_of};
 pub use crate::config::scripts::{DECLARES_SETTINGS, SCRIPT_FLAGS, ScriptRules};
 pub use crate::config::services::{PASSIVE_KEYS, ResourceKind};
+pub use crate::config::trust::TrustedPrograms;
 pub use crate::embedded::{
     Declaration, DeclarationConflict, DeclarationKind, EditScope, ItemTurn, MemberOptions, MemberSettings,
     MemberTiming, is_shard_of, item_names, item_owner,

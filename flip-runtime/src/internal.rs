@@ -4,4 +4,5 @@ pub use crate::driver::handler::EffectHandler;
 pub use crate::lifecycle::{EnterError, LifecycleHost, RestoredNode, StartingServer};
 pub use crate::net::route::source_address;
 pub use crate::state::catalog::LOADED_FILE;
+pub use crate::state::disk::replace_file;
 pub use crate::state::store::{StateStore, StorageProblems};

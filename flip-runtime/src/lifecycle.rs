@@ -92,6 +92,11 @@ impl StartingServer {
         &self.server
     }
 
+    /// Lets the server enter only a cluster that exists.
+    pub const fn forbid_new_cluster(&mut self) {
+        self.server.may_begin = false;
+    }
+
     /// Resumes, joins or bootstraps, and returns when the node can start.
     ///
     /// # Errors

@@ -7,6 +7,7 @@
 
 use std::io::Write;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use flip_core::catalog::{self, Catalog};
@@ -22,11 +23,16 @@ use flip_systems::flip::files::ConfigBundle;
 use flip_systems::internal::host;
 use flip_systems::internal::udp::is_local_address;
 
-use super::privileges;
 use super::startup_wait::{self, WaitOutcome, WaitReporter};
+use super::{EXIT_INVALID_CONFIG, privileges};
 use crate::cli::DaemonArgs;
 use crate::paths::DaemonPaths;
 use crate::shared::journal::{self, SyslogPriority};
+use crate::shared::outcome::Failure;
+
+/// How long a server that must not begin a cluster looks for one, for each other server.
+const MEMBER_TIMEOUT: Duration = Duration::from_millis(1500);
+const MAX_ASKED_MEMBERS: usize = 10;
 
 /// Returns whether this host has an address.
 pub fn is_local(addr: SocketAddr) -> bool {
@@ -42,7 +48,7 @@ pub fn enter_cluster(
     bundle: &mut ConfigBundle,
     args: &DaemonArgs,
     paths: &DaemonPaths,
-) -> anyhow::Result<Option<StartingServer>> {
+) -> Result<Option<StartingServer>, Failure> {
     let file = server_file(bundle, args)?;
     privileges::prepare_state_dirs(&bundle.config.privilege_plan(), paths)?;
 
@@ -54,6 +60,27 @@ pub fn enter_cluster(
     // `load` has filled in the last known addresses of servers with host names, so copy its result.
     bundle.config.clone_from(&server.server().file.config);
     bundle.local.clone_from(&server.server().file.local);
+
+    // A server that has lost its state dir cannot tell whether its cluster runs. So it asks the
+    // others before it refuses.
+    let would_begin = server.server().stored.catalog.is_none()
+        && (!server.server().needs_catalog() || bundle.local.bootstrap().is_some());
+    if would_begin && let Some(fault) = fault_of_new_cluster(bundle) {
+        server.forbid_new_cluster();
+        let others = bundle.config.servers.len() - 1 + bundle.members.len();
+        let timeout = MEMBER_TIMEOUT * others.min(MAX_ASKED_MEMBERS) as u32;
+
+        let refusal = || Failure {
+            code: EXIT_INVALID_CONFIG,
+            error: anyhow!("cannot begin a new cluster with {}: {fault}", bundle.files.file()),
+        };
+        let result = startup_wait::serve_while_waiting(&bundle.config, &paths.socket, async |_| {
+            let mut host = DaemonHost { bundle, reporter: None, sockets: None };
+            server.enter(&Host::default(), &mut host, Some(timeout)).await
+        })?;
+        let Some(result) = result else { return Ok(None) };
+        result.map_err(|_| refusal())?;
+    }
 
     // True if the server joins in this run, and not if it has joined in an earlier one.
     let is_joining = bundle.joining.is_some() && server.server().needs_catalog();
@@ -74,6 +101,12 @@ pub fn enter_cluster(
         adopt_cluster_config(bundle, catalog)?;
     }
     Ok(Some(server))
+}
+
+/// Returns the fault that only a cluster may have which has it already.
+fn fault_of_new_cluster(bundle: &ConfigBundle) -> Option<String> {
+    // The file of vippy need not have a secret.
+    bundle.config.missing_key_fault().filter(|_| !bundle.files.is_converted())
 }
 
 /// Returns the config file with the effects of `--join`, which replaces its seeds, and of
@@ -109,7 +142,7 @@ fn wait_until_startable(
 ) -> anyhow::Result<WaitOutcome> {
     let join_timeout = args.join_timeout;
     let result = startup_wait::serve_while_waiting(&bundle.config, &paths.socket, async |reporter| {
-        let mut host = DaemonHost { bundle, reporter, sockets: None };
+        let mut host = DaemonHost { bundle, reporter: Some(reporter), sockets: None };
         server.enter(&Host::default(), &mut host, join_timeout).await
     })?;
 
@@ -131,7 +164,8 @@ fn wait_until_startable(
 /// because the cluster may list this server at another address than the file does.
 struct DaemonHost<'a> {
     bundle: &'a ConfigBundle,
-    reporter: &'a WaitReporter,
+    /// None if the operator is to hear only the result.
+    reporter: Option<&'a WaitReporter>,
     sockets: Option<HostSockets>,
 }
 
@@ -150,8 +184,9 @@ impl LifecycleHost for DaemonHost<'_> {
     }
 
     fn report(&mut self, reason: &WaitReason) {
+        let Some(reporter) = self.reporter else { return };
         let WaitReason::AddressMissing { ip, .. } = reason else {
-            return self.reporter.report(&reason.to_string());
+            return reporter.report(&reason.to_string());
         };
 
         let file = self.bundle.files.file();
@@ -159,7 +194,7 @@ impl LifecycleHost for DaemonHost<'_> {
             Some(remedy) => format!("correct the address in {file}; {remedy}"),
             None => format!("add the address to an interface, or correct the address in {file}"),
         };
-        self.reporter.report(&format!("{reason}: {remedy}"));
+        reporter.report(&format!("{reason}: {remedy}"));
     }
 }
 

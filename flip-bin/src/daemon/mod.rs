@@ -37,6 +37,7 @@ mod signals;
 mod startup_wait;
 mod stop_signals;
 mod story;
+mod trust;
 mod watchdog;
 mod watchers;
 
@@ -49,6 +50,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use flip_core::catalog::{self, StartupState};
 use flip_core::config::{Config, LogLevel, Severity};
+use flip_core::internal::TrustedPrograms;
 use flip_core::wire::ring::key_id;
 use flip_runtime::environment::Host;
 use flip_runtime::internal::{StartingServer, StateStore};
@@ -101,11 +103,19 @@ pub fn run(config_file: PathBuf, args: DaemonArgs) -> Outcome {
     config::drop_outdated_warnings(&mut bundle, &paths.server_dir);
     // Read the address now, because `enter_cluster` may replace the file's config by the cluster's.
     let file_address = bundle.config.my().addr;
+    let own_programs = (!bundle.config.has_secret_key()).then(|| TrustedPrograms::of(&bundle.config));
     // A signal that ends the wait here, or the wait for an address below, is a normal stop.
     let Some(server) = join::enter_cluster(&mut bundle, &args, &paths)? else {
         return Ok(ExitCode::SUCCESS);
     };
 
+    trust::restrict(
+        &mut bundle.local,
+        own_programs,
+        server.server().stored.catalog.as_ref(),
+        &paths.server_dir,
+    )
+    .context("cannot store which programs this server trusts")?;
     if let Some(discovery) = discovery {
         discovery.register()?;
     }

@@ -17,6 +17,7 @@
 //! effects.
 
 use std::fmt::Display;
+use std::path::Path;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -31,6 +32,7 @@ use flip_systems::flip::files::{ConfigFiles, ConfigReload};
 use flip_systems::lua::{Engine, Plugins, Scripts};
 
 use super::api::AccessControl;
+use super::trust;
 use crate::shared::keys::to_hex;
 use crate::shared::lock;
 
@@ -230,6 +232,15 @@ impl ConfigReloader {
         let (local, text) = (self.local.clone().with_scripts(reloaded.known.clone()), reloaded.text.clone());
         let parse = move || local.read_for_merge(&ConfigSource { file: "the config file", text: &text });
         let parsed_file = off_loop(parse).await?.map(Arc::new);
+        let programs = parsed_file.as_ref().and_then(|parsed| parsed.1.trusted_programs().cloned());
+        if mode != ChangeMode::DryRun
+            && let Some((programs, dir)) = programs.zip(self.files.server_dir().map(Path::to_owned))
+        {
+            let stored = off_loop(move || trust::extend(&dir, &programs)).await?;
+            stored.map_err(|error| {
+                refusal(format!("cannot store which programs this server trusts: {error}"))
+            })?;
+        }
         let merges = parsed_file.as_ref().is_none_or(|parsed| parsed.1.merges_file());
 
         let options =

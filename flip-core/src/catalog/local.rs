@@ -7,12 +7,14 @@
 //! it gets the layer from the cluster.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Map, Value};
 
 use super::bootstrap::BootstrapSettings;
 use super::file::FileLayer;
+use crate::config::trust::TrustedPrograms;
 use crate::config::{
     self, ClusterKey, ConfigOverrides, ConfigProblem, ConfigSource, LOCAL_KEYS, ResolvedHosts, SeedAddress,
 };
@@ -57,6 +59,8 @@ pub struct LocalSettings {
     pub(crate) bootstrap: Option<BootstrapSettings>,
     /// None in a daemon, as opposed to a program that embeds flip as a library.
     pub(crate) library: Option<LibrarySettings>,
+    /// The only programs that the config may name, in a cluster without a key.
+    pub(super) trusted: Option<Arc<TrustedPrograms>>,
 }
 
 /// The local settings that only the library has.
@@ -134,6 +138,7 @@ impl LocalSettings {
             resolved_hosts: ResolvedHosts::default(),
             bootstrap: None,
             library: None,
+            trusted: None,
         }
     }
 
@@ -146,13 +151,14 @@ impl LocalSettings {
         let scripts = self.scripts();
         let overrides =
             ConfigOverrides { id: Some(&self.id), scripts: &scripts, ..ConfigOverrides::default() };
-        if config::is_join_config(source.text) {
-            config::load_join_config_with_key(source, &overrides, &self.key)?;
+        let config = if config::is_join_config(source.text) {
+            config::load_join_config_with_key(source, &overrides, &self.key)?.config
         } else {
-            config::load_with_key(source, &overrides, &self.key)?;
-        }
+            config::load_with_key(source, &overrides, &self.key)?.config
+        };
 
-        let (file, local) = split(source.text, &self.id, self.key.clone(), self.scripts.clone());
+        let (file, mut local) = split(source.text, &self.id, self.key.clone(), self.scripts.clone());
+        local.trusted = self.trusted.as_ref().map(|_| Arc::new(TrustedPrograms::of(&config)));
         Ok((file, self.succeeded_by(local)))
     }
 
@@ -174,13 +180,28 @@ impl LocalSettings {
     /// Returns the settings of a reloaded file, with those of these settings that describe the
     /// running process and not its file.
     pub(crate) fn succeeded_by(&self, reloaded: Self) -> Self {
+        let of_file = reloaded.trusted.clone().unwrap_or_default();
         Self {
+            trusted: self.trusted.as_ref().map(|trusted| Arc::new(trusted.union(&of_file))),
             keys_at_start: Some(self.keys_at_start.as_ref().unwrap_or(&self.top_level_keys).clone()),
             address_change: self.address_change,
             seed_addresses: self.seed_addresses.clone(),
             resolved_hosts: self.resolved_hosts.clone(),
             ..reloaded
         }
+    }
+
+    /// Refuses each config with other programs than these and those of later files.
+    #[doc(hidden)]
+    pub fn trust_only(&mut self, programs: TrustedPrograms) {
+        self.trusted = Some(Arc::new(programs));
+    }
+
+    /// Returns the only programs that the config may name; none if it may name any.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn trusted_programs(&self) -> Option<&TrustedPrograms> {
+        self.trusted.as_deref()
     }
 
     /// Returns the settings for a new cluster, if the file has `bootstrap_expect`.
@@ -216,6 +237,7 @@ impl LocalSettings {
             top_level_keys,
             address_change,
             resolved_hosts,
+            trusted,
             interface: _,
             scripts: _,
             // `compose` reads none of these.
@@ -231,6 +253,7 @@ impl LocalSettings {
         self.is_same_for_items(other)
             && (&self.id, &self.key, &self.top_level_keys) == (id, key, top_level_keys)
             && (&self.address_change, &self.resolved_hosts) == (address_change, resolved_hosts)
+            && self.trusted == *trusted
     }
 
     /// Returns whether the others may look for this server at another address than it has.

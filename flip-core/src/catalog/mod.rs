@@ -70,6 +70,8 @@ pub use change::CatalogTransaction;
 pub use compare::{EntryChanges, FileChange};
 pub(crate) use compare::{PER_HOST_INTERFACE_HINT, describe_changes_by_server};
 pub(crate) use compose::EntryWarning;
+#[doc(hidden)]
+pub use compose::stored_programs;
 pub use compose::{InvalidCatalog, config, script_names};
 pub use composed::ComposedConfig;
 pub(crate) use composed::ComposedModel;

@@ -9,7 +9,7 @@ use argon2::{Algorithm, Argon2, Error, Params, Version};
 use super::parsed::ParsedConfig;
 use super::problem::Problems;
 use super::source::{LocatedValue, SourceLocation};
-use super::{ClusterKey, bounds};
+use super::{ClusterKey, Config, bounds};
 
 /// The cluster's secret as the config has it. A passphrase is not hashed yet.
 pub(super) enum ClusterSecret<'a> {
@@ -48,7 +48,8 @@ fn read_inline_key<'a>(parsed: &'a ParsedConfig, problems: &mut Problems) -> Clu
     };
 
     let message = "no key: everyone on the network can forge cluster messages";
-    let help = "generate a key with `flip keygen` and set it in `key` or `key_file` on all servers";
+    let help = "generate a key with `flip keygen` and set it in `key` or `key_file` on all servers; without one, \
+        a new cluster starts only on loopback";
     problems.warning(at, message, help);
     ClusterSecret::None
 }
@@ -113,6 +114,27 @@ fn from_hex(text: &[u8]) -> Option<ClusterKey> {
 /// Returns the key of a cluster whose config has none. Everybody can derive it.
 pub(crate) fn default_key(cluster_id: &str) -> ClusterKey {
     ClusterKey(blake3::derive_key("flip empty key v1", cluster_id.as_bytes()))
+}
+
+impl Config {
+    /// Returns whether it has a key that not everybody can derive.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_secret_key(&self) -> bool {
+        self.key != default_key(&self.cluster_id)
+    }
+
+    /// Returns why this server must not begin a cluster with its key.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn missing_key_fault(&self) -> Option<String> {
+        let is_on_loopback = self.my().ips().all(|ip| ip.is_loopback());
+        (!self.has_secret_key() && !is_on_loopback).then(|| {
+            "the config has no key, so any host could join the cluster and change it; run `flip keygen --out \
+             /etc/flip/key`, copy that file to all servers, and add \"key_file\": \"/etc/flip/key\""
+                .to_owned()
+        })
+    }
 }
 
 /// Derives the key. For a passphrase this takes about 20 ms and 19 MiB.

@@ -124,7 +124,10 @@ impl Lifecycle {
     fn decide(&mut self, is_local: IsLocal<'_>) {
         if !self.server.needs_catalog() {
             self.start_unless_blocked(is_local);
-        } else if self.server.file.seeds.is_empty() && self.server.rejoin_entry_if_forgotten().is_none() {
+        } else if self.server.file.seeds.is_empty()
+            && self.server.may_begin
+            && self.server.rejoin_entry_if_forgotten().is_none()
+        {
             self.finish(Err(JoinError::NoSeeds));
         } else {
             self.begin_join_or_bootstrap();
@@ -135,7 +138,7 @@ impl Lifecycle {
     fn begin_join_or_bootstrap(&mut self) {
         let Server { file, stored, .. } = &self.server;
         let ServerFile { config, entry, seeds, .. } = file.clone();
-        let knows_cluster = stored.catalog.is_some();
+        let knows_cluster = stored.catalog.is_some() || !self.server.may_begin;
 
         let rounds = match (file.local.bootstrap(), entry) {
             (Some(settings), Some(entry)) if !knows_cluster => {

@@ -113,6 +113,8 @@ pub struct Server {
     pub stored: StoredMembership,
     /// As [`NodeSetup::founder_since`].
     pub(super) founder_since: Option<Time>,
+    /// False if its file is not good enough for a new cluster. It may still enter one that runs.
+    pub may_begin: bool,
 }
 
 /// Why a server that needs no catalog cannot start.
@@ -128,7 +130,7 @@ impl Server {
     pub fn new(mut file: ServerFile, stored: StoredMembership) -> Self {
         stored.hosts.apply(&mut file.config);
         file.local = file.local.with_answers(stored.hosts.clone());
-        Self { file, stored, founder_since: None }
+        Self { file, stored, founder_since: None, may_begin: true }
     }
 
     /// Returns whether the node can start without a word from another server.
@@ -145,7 +147,7 @@ impl Server {
         if is_file_for_joining {
             return self.stored.catalog.is_none() || self.is_removed();
         }
-        if self.rejoin_entry_if_forgotten().is_some() {
+        if self.rejoin_entry_if_forgotten().is_some() || (!self.may_begin && self.stored.catalog.is_none()) {
             return true;
         }
 

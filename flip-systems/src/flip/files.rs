@@ -177,6 +177,13 @@ impl ConfigFiles {
         ConfigSource { file, text: &self.text }
     }
 
+    /// Returns whether the file is that of another tool, which the reader has converted.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_converted(&self) -> bool {
+        matches!(self.origin, TextOrigin::Converted)
+    }
+
     /// Returns the names in the config's file that may be scripts.
     #[must_use]
     pub fn names(&self) -> &[String] {

@@ -19,3 +19,4 @@ mod reload;
 mod rest;
 mod start;
 mod voters;
+mod without_key;

@@ -14,6 +14,7 @@ use std::process::{Command, Stdio};
 use flip_core::status::Status;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{INTERFACE, Lab, Process, Who, host_ip, vip};
+use flip_tests::local::KEY;
 use flip_tests::until::until;
 use rustix::net::{AddressFamily, Protocol, RecvFlags, SocketType, netdevice, sockopt};
 use rustix::process::Signal;
@@ -36,6 +37,7 @@ fn open_dir() -> tempfile::TempDir {
 /// Returns the config of a cluster with one server, which holds `vip(0)`.
 fn config(more: &[(&str, Value)]) -> Value {
     let mut config = json!({
+        "key": KEY,
         "profile": "balanced",
         "servers": { "a": { "ip": host_ip(Who::Host(0)), "port": 1022, "systems": ["ip"] } },
         "cluster": { "system": { "ip": {
@@ -269,7 +271,7 @@ fn a_port_for_the_privileged_is_named_with_its_remedy() {
     let lab = Lab::new(1).unwrap();
     let dir = open_dir();
     let file = dir.path().join("cluster.json");
-    let config = json!({ "servers": { "a": { "ip": host_ip(Who::Host(0)), "port": 1022 } } });
+    let config = json!({ "key": KEY, "servers": { "a": { "ip": host_ip(Who::Host(0)), "port": 1022 } } });
     fs::write(&file, config.to_string()).unwrap();
     let mut command = lab.command(Who::Host(0), "setpriv").unwrap();
     command.args(["--bounding-set=-all", "--inh-caps=-all", "--"]).arg(flip());

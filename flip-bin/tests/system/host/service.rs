@@ -251,7 +251,7 @@ fn the_capabilities_of_the_unit_are_enough_for_a_daemon_with_a_user() {
     let config = dir.path().join("cluster.json");
     let system = serde_json::json!({ "config": { "interface": INTERFACE }, "data": [vip(0)] });
     let text = serde_json::json!({
-        "user": "65534", "profile": "fast", "cluster": { "system": { "ip": system } },
+        "key": flip_tests::local::KEY, "user": "65534", "profile": "fast", "cluster": { "system": { "ip": system } },
         "servers": { "a": { "ip": host_ip(Who::Host(0)), "systems": ["ip"] } },
     });
     fs::write(&config, text.to_string()).unwrap();

@@ -284,12 +284,15 @@ fn the_example_follows_the_primary() {
     let mut primary = Postgres::primary(&lab, Who::Host(0)).unwrap();
     let mut standby = Postgres::standby(&lab, Who::Host(1), host_ip(Who::Host(0)).into()).unwrap();
     let dir = tempfile::tempdir().unwrap();
+    let config = dir.path().join("cluster.json");
+    std::fs::copy(example.join("cluster.json"), &config).unwrap();
+    std::process::Command::new(flip()).args(["keygen", "--out"]).arg(dir.path().join("key")).run().ok();
     let _daemons: Vec<_> = ["db1", "db2", "witness"]
         .into_iter()
         .enumerate()
         .map(|(n, id)| {
             let mut command = lab.command(Who::Host(n), flip().to_str().unwrap()).unwrap();
-            command.arg("--config").arg(example.join("cluster.json")).args(["--id", id, "--state-dir"]);
+            command.arg("--config").arg(&config).args(["--id", id, "--state-dir"]);
             command.arg(dir.path()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
             lab.spawn(command).unwrap()
         })

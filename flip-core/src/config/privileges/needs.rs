@@ -131,17 +131,23 @@ impl<L: ItemStore> Config<L> {
     }
 }
 
+impl<L: ItemStore> System<L> {
+    /// Returns whether its `alive` is a script or a program, and not built in.
+    pub(in crate::config) fn runs_own_handlers(&self) -> bool {
+        // `RUN_UP` is the built-in handler of `flip run`, but a script may have the same name.
+        // `is_run` tells them apart.
+        if self.alive == RUN_UP {
+            !self.is_run()
+        } else {
+            HANDLERS.iter().all(|(alive, _)| *alive != self.alive)
+        }
+    }
+}
+
 /// Returns a script or program that a system runs: its handler if that is not built in, else the
 /// script under one of the optional keys `post`, `via` and `pool`.
 fn any_script_of(system: &System<impl ItemStore>) -> Option<&str> {
-    // `RUN_UP` is the built-in handler of `flip run`, but a script may have the same name. `is_run`
-    // tells them apart.
-    let is_native = if system.alive == RUN_UP {
-        system.is_run()
-    } else {
-        HANDLERS.iter().any(|(alive, _)| *alive == system.alive)
-    };
-    if !is_native {
+    if system.runs_own_handlers() {
         return Some(&system.alive);
     }
 

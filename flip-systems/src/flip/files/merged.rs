@@ -104,6 +104,13 @@ impl ConfigFiles {
         self.server_dir = Some(server_dir);
     }
 
+    /// Returns that folder.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn server_dir(&self) -> Option<&Path> {
+        self.server_dir.as_deref()
+    }
+
     /// Loads a file that has `problems` by itself. If the stored config resolves them, the bundle
     /// is that of the file, with the merged `config`.
     pub(super) fn load_with_stored_config(

@@ -13,6 +13,7 @@ pub use crate::config::nearest::nearest;
 pub use crate::config::reference::editions::{EDITIONS, sections_of};
 pub use crate::config::reference::kinds::{ValueKind, kinds_of};
 pub use crate::config::scripts::{DECLARES_SETTINGS, SCRIPT_FLAGS, ScriptRules};
+pub use crate::config::secrets::secrets_in_arguments;
 pub use crate::config::services::{PASSIVE_KEYS, ResourceKind};
 pub use crate::config::trust::TrustedPrograms;
 pub use crate::embedded::{

@@ -21,6 +21,7 @@ use std::process::ExitCode;
 
 use flip_core::config::{Config, ConfigProblem, EDITION, IsolationPolicy, Item, Severity, edition_changes};
 use flip_core::internal::lease::down_budget;
+use flip_core::internal::secrets_in_arguments;
 use flip_core::placement::overloaded_server;
 use flip_core::time::format_duration;
 use flip_systems::flip::files::{ConfigBundle, UnlistedHost};
@@ -97,6 +98,10 @@ pub(super) fn inspect(bundle: &mut ConfigBundle, place: &Path) -> Result<Vec<Str
         problems.splice(..0, host::problems(&bundle.config, config_dir));
     }
     problems.extend(units::problems(&bundle.config));
+    for message in secrets_in_arguments(&(&bundle.config).into()) {
+        let help = "flip begins no new cluster with it";
+        problems.push(HostProblem::warning(vec!["cluster".to_owned(), "system".to_owned()], message, help));
+    }
 
     let file = bundle.files.file();
     for HostProblem { severity, key_path, message, help } in problems {

@@ -13,7 +13,7 @@ use anyhow::{Context, anyhow, bail};
 use flip_core::catalog::{self, Catalog};
 use flip_core::config::{BIND, ConfigProblem, Severity};
 use flip_core::internal::host::nat_hint;
-use flip_core::internal::{JoinError, ServerFile, WaitReason};
+use flip_core::internal::{JoinError, ServerFile, WaitReason, secrets_in_arguments};
 use flip_runtime::environment::{Host, HostSockets, Sockets};
 use flip_runtime::internal::{EnterError, LifecycleHost, StartingServer};
 use flip_runtime::net::stream::listen_freebind;
@@ -106,7 +106,8 @@ pub fn enter_cluster(
 /// Returns the fault that only a cluster may have which has it already.
 fn fault_of_new_cluster(bundle: &ConfigBundle) -> Option<String> {
     // The file of vippy need not have a secret.
-    bundle.config.missing_key_fault().filter(|_| !bundle.files.is_converted())
+    let missing_key = bundle.config.missing_key_fault().filter(|_| !bundle.files.is_converted());
+    missing_key.or_else(|| secrets_in_arguments(&(&bundle.config).into()).pop_first())
 }
 
 /// Returns the config file with the effects of `--join`, which replaces its seeds, and of

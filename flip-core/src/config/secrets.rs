@@ -8,12 +8,14 @@
 //! `recognized` finds the values that look like secrets, wherever they are. `invalid_json` is for a
 //! text that has no structure.
 
+mod arguments;
 pub(super) mod invalid_json;
 mod recognized;
 
 use jsonc_parser::ast::Value;
 use jsonc_parser::common::Ranged;
 
+pub use self::arguments::secrets_in_arguments;
 pub use self::recognized::secret_paths;
 use super::reference::{ValueKind, kinds_of};
 use super::source::Span;

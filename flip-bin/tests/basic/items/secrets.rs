@@ -121,3 +121,28 @@ fn no_log_event_or_error_has_a_secret_or_a_line_of_a_hook() {
     let is_wrong = |line: &&str| line.contains(MARK) || line.starts_with("FORGED") || line.contains('\x1b');
     assert_eq!(written.lines().filter(is_wrong).collect::<Vec<_>>(), [""; 0]);
 }
+
+#[test]
+fn a_secret_for_a_program_begins_no_cluster_and_enters_none() {
+    let prepare = |settings: Value| {
+        let system =
+            json!({"alive": ["/bin/true"], "down": ["/bin/true"], "config": settings, "data": ["x"]});
+        let extra = Map::from_iter([("cluster".to_owned(), json!({"system": {"items": system}}))]);
+        let mut local = Local::prepare(flip(), 1, 0, &[], extra).unwrap();
+        local.start(0).unwrap();
+        local
+    };
+
+    let mut refused = prepare(json!({"password": MARK}));
+    assert_eq!(refused.wait(0).unwrap().code(), Some(2));
+    assert!(refused.log(0).contains("`ps` would show") && !refused.log(0).contains(MARK));
+
+    let local = prepare(json!({"password_file": "/etc/flip/password"}));
+    local.until_all(1, TIMEOUT, Status::healthy);
+    let set = |setting: &str| local.flip(0, &["system", "set", "items", setting]);
+    set(&format!("config.password={MARK}")).fails().says("`ps` would show");
+
+    // A config that has one takes other edits.
+    local.flip(0, &["system", "set", "--force", "items", &format!("config.password={MARK}")]).ok();
+    set("config.user=ann").ok();
+}

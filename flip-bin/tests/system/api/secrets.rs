@@ -142,7 +142,7 @@ fn cluster(local: &Local) -> Value {
     let mut config: Value = serde_json::from_str(&std::fs::read_to_string(local.config()).unwrap()).unwrap();
     config["key"] = json!(planted("local-key"));
     config["profile"] = json!("lan");
-    config["cluster"] = json!({"system": systems, "config": {"token": planted("cluster-config")}});
+    config["cluster"] = json!({"system": systems, "config": {"shared": planted("cluster-config")}});
     for (server, systems) in
         [("a", json!(["standby", "checked", "script", "program", "ip"])), ("b", json!(["standby", "script"]))]
     {

@@ -8,6 +8,7 @@
 //! | a member's release cannot read it (`older_members`) | `--force` |
 //! | it needs a privilege that the daemons have dropped (`privileges`) | `--force` |
 //! | it loses a script that is in use, or a script objects to it (`validation`) | `--force` |
+//! | it adds a secret to the arguments of a program | `--force` |
 //! | it changes the voters in an unsafe way (`voter_edits`) | `--force` |
 //! | an item would lose its last server (`precheck`) | `--allow-unserved` |
 
@@ -20,6 +21,7 @@ use super::requester::Requester;
 use super::{EditRequest, Replica, RequestedChange, lookups, older_members, validation, voter_edits};
 use crate::base::id::ItemRef;
 use crate::catalog::{CatalogKey, CatalogTransaction, ComposedModel, Edit, FileLayer, FileRefusal};
+use crate::config::secrets::secrets_in_arguments;
 use crate::config::services::ResourceKind;
 use crate::config::{ItemMode, Model};
 use crate::node::items::base::LowerLayers;
@@ -132,6 +134,10 @@ impl Replica {
             lookups::check_host_names(base, present, &request.change)?;
         }
         older_members::check_readable(base, &self.catalog, change, scripts)?;
+
+        if let Some(why) = secrets_in_arguments(wanted).difference(&secrets_in_arguments(present)).next() {
+            return Err(format!("nothing was changed: {why}"));
+        }
 
         if change.is_file() {
             validation::check_scripts_present(present, wanted)?;

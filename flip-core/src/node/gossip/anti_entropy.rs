@@ -159,6 +159,15 @@ impl Gossip {
         }
     }
 
+    /// Sends the state to a server that has come up, if a third one has flaps. Its first contact may
+    /// have started just as lately and know none, and no digest would show the difference.
+    pub(crate) fn share_flaps_of_others(&self, cx: &mut Ctx, members: &Membership, server: usize) {
+        let has_flaps = |other: usize| other != server && members.has_flaps(other, cx.now);
+        if members.is_full_mesh(cx) && (0..cx.config.servers.len()).any(has_flaps) {
+            self.send_state_request(cx, members, server);
+        }
+    }
+
     /// Repeats a request for the state at once: `server` may have refused the last one because it
     /// did not know this session.
     pub(crate) fn retry_state_request(&mut self, cx: &mut Ctx, members: &Membership, server: usize) {

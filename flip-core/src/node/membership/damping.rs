@@ -46,6 +46,10 @@ impl Membership {
         }
     }
 
+    pub(crate) fn has_flaps(&self, server: usize, now: Time) -> bool {
+        self.records.get(server).flap_count(now) > 0
+    }
+
     /// Returns the recent verdicts on a server: generations, and ages in seconds.
     pub(crate) fn flaps_of(&self, server: usize, now: Time) -> Vec<(u64, u32)> {
         let mut flaps = Vec::new();
@@ -153,6 +157,33 @@ mod tests {
                 members.hold_down_end(cx, 2, cluster.now) > cluster.now
             })
         });
+    }
+
+    /// Without that, c would tell a move away from a as a failback.
+    #[test]
+    fn servers_that_start_together_learn_each_others_flaps_at_once() {
+        let mut cluster = TestCluster::new("abc", |config| {
+            config.timing.mature = MS(120_000);
+            config.timing.digest_interval = MS(60_000);
+        });
+        cluster.run(MS(10_000));
+        cluster.power_off(0);
+        cluster.run(MS(5_000));
+        cluster.start(0);
+        cluster.run(MS(5_000));
+        cluster.stop(0);
+        cluster.stop(2);
+
+        // So the first contact of each is the other one, which knows nothing.
+        cluster.cut_off(&[1]);
+        cluster.start(0);
+        cluster.start(2);
+        cluster.settle();
+        cluster.heal();
+        cluster.run_until(TestCluster::all_up);
+        cluster.run(MS(50));
+
+        assert!(cluster.nodes().all(|node| node.parts.base.members.has_flaps(0, cluster.now)));
     }
 
     /// a sees b return long before the two have a quorum again.

@@ -104,6 +104,7 @@ impl NodeParts {
         // *Flaps* are the recent verdicts that declared the member down. It computes from them how
         // long it must stay without items.
         members.send_flaps(cx, server);
+        gossip.share_flaps_of_others(cx, members, server);
         self.send_voter_status(server);
         self.items.member_joined(&mut self.base);
     }

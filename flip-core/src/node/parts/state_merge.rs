@@ -20,6 +20,16 @@ impl NodeParts {
     /// Merges everything that the server `from` knows.
     pub(super) fn on_full_state(&mut self, from: usize, state: FullState) {
         let LowerLayers { cx, members, .. } = &mut self.base;
+        // *Flaps* are the recent verdicts on a server: the more it has, the longer it waits for
+        // items after it returns. No hash covers them, so they count even if the rest is dropped.
+        for known in &state.members {
+            if let Some(server) = cx.server_of(known.about)
+                && !members.is_ambiguous(cx, from, known.about.id)
+            {
+                members.merge_flaps(cx, server, &known.flaps);
+            }
+        }
+
         // A server counts as up only if datagrams pass, and this state may have come over TCP. So
         // if the sender, or this generation of it, is not known to be up yet, the state is dropped
         // and the sender is pinged instead. The hashes will still differ, which starts another
@@ -87,9 +97,6 @@ impl NodeParts {
             return;
         }
 
-        // *Flaps* are the recent verdicts on a server: the more it has, the longer it waits for
-        // items after it returns.
-        members.merge_flaps(cx, server, &record.flaps);
         // A verdict carries its votes as proof. A node that has just joined cannot check the votes
         // of earlier voters that it has never known, so `accepts_unverifiable_verdict` decides
         // whether it believes such a verdict anyway.

@@ -6,8 +6,17 @@ use flip_core::sim::run_story;
 #[test]
 fn daemons_tell_what_has_really_happened() {
     let mut shared_faults = 0;
-    let once_failed =
-        [108_986, 109_862, 7_202_479, 48_948_178, 48_950_334, 48_951_574, 48_951_827, 1_829_141_576];
+    let once_failed = [
+        108_986,
+        109_862,
+        7_202_479,
+        48_948_178,
+        48_950_334,
+        48_951_574,
+        48_951_827,
+        172_750_473,
+        1_829_141_576,
+    ];
     for seed in (1..=40).chain(once_failed) {
         let outcome = run_story(seed, true);
         assert_eq!(outcome.failure, None, "seed {seed}:\n{}", outcome.timeline.join("\n"));

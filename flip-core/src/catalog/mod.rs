@@ -97,4 +97,4 @@ pub(crate) use records::bucket;
 pub use replace_warnings::ReplaceWarning;
 pub use startup::{StartupState, check_file, is_removed_from_cluster, load_at_start};
 pub use store::{Catalog, CatalogDigest, FileMerge};
-pub(crate) use votes::{VoterSnapshot, is_desired_vote, spare_vote_note};
+pub(crate) use votes::{VoterSnapshot, is_desired_vote, spare_vote_note, vote_note_keys};

@@ -111,9 +111,9 @@ impl CatalogTransaction {
 
     /// Removes all three notes about a server's vote: promised, desired and spare.
     pub(super) fn remove_vote_notes(&mut self, catalog: &mut Catalog, id: &str, stamp: LamportStamp) {
-        self.remove_if_present(catalog, promised_vote_key(id), stamp);
-        self.remove_if_present(catalog, desired_vote_key(id), stamp);
-        self.remove_if_present(catalog, CatalogKey::note(&spare_vote_note(id)), stamp);
+        for key in vote_note_keys(id) {
+            self.remove_if_present(catalog, key, stamp);
+        }
     }
 
     pub(crate) fn set_desired_vote(
@@ -310,6 +310,10 @@ struct DesiredVote {
     founding: u64,
     /// The version of the config file at the time. A later one that lists the voters prevails.
     version: u64,
+}
+
+pub(crate) fn vote_note_keys(id: &str) -> [CatalogKey; 3] {
+    [promised_vote_key(id), desired_vote_key(id), CatalogKey::note(&spare_vote_note(id))]
 }
 
 fn desired_vote_key(id: &str) -> CatalogKey {

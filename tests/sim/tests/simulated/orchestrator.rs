@@ -453,3 +453,21 @@ fn the_tokens_of_a_cluster_that_ends_while_the_next_is_founded_are_excused() {
     let excuses = excuses_of(plan, vec![(Step::KeepEditing, 227), (cut(1364), 8), (cut(1376), 294)]);
     assert!(excuses.iter().any(|excuse| excuse.starts_with("P14")), "{excuses:?}");
 }
+
+#[test]
+fn two_members_that_were_forgotten_behind_a_cut_get_their_votes_back() {
+    let workload = Workload::ListedSeeds { has_state_dir: true };
+    let plan = OrchestratorPlan { seed: 204_870_149, has_workers: false, ..plan(workload, 5) };
+    let cut = |group, ms| Step::Cut { group, ms, behind: BehindCut::Wait };
+    let steps = vec![
+        (Step::Rest, 14_414),
+        (Step::RollingUpdate { stop: Stop::Leave, surge: true, pause_ms: 227 }, 3186),
+        (Step::Rest, 205),
+        (cut(Group::Some(2_150_106_238), 53_515), 277),
+        (Step::Rest, 821),
+        (cut(Group::Seeds, 3645), 70),
+        (Step::Rest, 289),
+        (cut(Group::Zone(485), 41_843), 287),
+    ];
+    excuses_of(plan, steps);
+}

@@ -44,7 +44,8 @@ impl ReplicaManager {
     }
 
     /// Keeps an automatic removal of this server out of its catalog. The node would stop if it ran
-    /// a config without itself.
+    /// a config without itself. The notes on its vote stay too, or it would ask to enter as a server
+    /// that must not vote.
     pub(in crate::node::replica) fn intercept_own_removal(&mut self, base: &mut LowerLayers) {
         let Replica { catalog, local, queued, withheld_removal, .. } = &mut self.replica;
         let removals = queued.entries.extract_if(.., |(key, record)| {
@@ -56,11 +57,19 @@ impl ReplicaManager {
             let has_expired = record.bound.is_some_and(|bound| bound < file.version);
             is_own && record.is_forgotten() && !(has_expired && file.value(key).is_some())
         });
-        let Some((_, tombstone)) = removals.filter(|(key, record)| catalog.wants(key, record)).last() else {
+        let new_removal = removals.filter(|(key, record)| catalog.wants(key, record)).last();
+        if let Some((_, tombstone)) = &new_removal {
+            *withheld_removal =
+                Some(WithheldRemoval { stamp: tombstone.stamp, file_version: catalog.file().version });
+        }
+
+        if withheld_removal.is_some() {
+            let notes = catalog::vote_note_keys(&local.id);
+            queued.entries.retain(|(key, record)| !(record.is_forgotten() && notes.contains(key)));
+        }
+        if new_removal.is_none() {
             return;
-        };
-        *withheld_removal =
-            Some(WithheldRemoval { stamp: tombstone.stamp, file_version: catalog.file().version });
+        }
 
         // The first voter has made the removal.
         let voter = base.cx.other_voters().find(|voter| base.members.is_up_and_responsive(*voter));
@@ -154,14 +163,15 @@ impl Replica {
         }
     }
 
-    /// Takes this server out of the keys that a full sync up to `floor` has shown to be removed, if
-    /// `forget_after` may have done that.
+    /// Takes this server and the notes on its vote out of the keys that a full sync up to `floor` has
+    /// shown to be removed, if `forget_after` may have done that.
     pub(in crate::node::replica) fn keep_own_entry(&mut self, removed: &mut Vec<CatalogKey>, floor: u64) {
         let forgets =
             self.applier.composed().is_some_and(|composed| composed.config().forget_after.is_some());
         let own_key = CatalogKey::Server(self.local.id.clone());
         if self.local.joins && forgets && removed.contains(&own_key) {
-            removed.retain(|key| *key != own_key);
+            let notes = catalog::vote_note_keys(&self.local.id);
+            removed.retain(|key| *key != own_key && !notes.contains(key));
             let stamp = LamportStamp { count: floor, writer: u16::MAX };
             self.withheld_removal =
                 Some(WithheldRemoval { stamp, file_version: self.catalog.file().version });
@@ -180,4 +190,34 @@ fn newcomer_entry(cx: &Ctx) -> Map<String, Value> {
         entry.insert(VOTES.into(), true.into());
     }
     entry
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::cluster::{SECOND, TestCluster, daemon_files};
+
+    /// The catalog of the others may reach it before its request to enter reaches them.
+    #[test]
+    fn a_spare_that_has_heard_of_its_removal_does_not_renounce_its_vote() {
+        let files = daemon_files("abc", r#""x""#).into_iter();
+        let files = files.map(|file| file.replacen('{', r#"{"forget_after": 30000, "#, 1));
+        let mut cluster = TestCluster::from_files(1, files.collect());
+        cluster.run(10 * SECOND);
+        let spare = cluster.add_joiner(0);
+        cluster.run(10 * SECOND);
+
+        cluster.cut_off(&[spare]);
+        cluster.run_until(|cluster| cluster.servers(0).len() == 3);
+        let records = cluster[0].parts.replica.replica.catalog.records();
+        let records = Vec::from_iter(records.map(|(key, record)| (key.clone(), record.clone())));
+        let parts = &mut cluster[spare].parts;
+        parts.replica.replica.queued.entries.extend(records);
+        parts.replica.write_next(&mut parts.base);
+        cluster.run(SECOND);
+
+        let parts = &cluster[spare].parts;
+        let entry = parts.replica.own_entry(&parts.base.cx).expect("its entry stays");
+        assert_eq!(entry.get(VOTES), None);
+    }
 }

@@ -115,7 +115,7 @@ mod tests {
     fn leaving() -> TestCluster {
         let mut cluster = TestCluster::fixed_config("abc", |config| {
             config.systems[0].items = testing::items(40);
-            config.systems[0].hooks.parallel = 1;
+            config.systems[0].hooks.parallel = if config.me == 0 { 40 } else { 1 };
             config.servers[2].systems.clear();
         });
         cluster.run(3 * SECOND);

@@ -11,8 +11,8 @@ use flip_runtime::internal::replace_file;
 
 const FILE_NAME: &str = "trusted";
 
-/// Limits a server to the programs of its file, and to those of `stored` that it has trusted before.
-/// `of_file` is none if the server has a key.
+/// Limits a server to the programs of its file, and to those of `stored` that it has trusted
+/// before. `of_file` is none if the server has a key.
 pub(super) fn restrict(
     local: &mut LocalSettings,
     of_file: Option<TrustedPrograms>,

@@ -23,7 +23,7 @@ pub const PASSIVE_KEYS: [&str; 2] = ["name", "timeouts"];
 
 type Resource = Map<String, Value>;
 
-/// What starts and stops a resource.
+/// The means by which a resource is started and stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResourceKind {
     /// A Lua script.

@@ -68,7 +68,8 @@ impl HostMark {
     }
 
     fn store(&self, mark: usize) {
-        // A full disk must not keep the addresses away. The next run is likely to get the same mark.
+        // A full disk must not keep the addresses away. The next run is likely to get the same
+        // mark.
         if let Some(file) = &self.file
             && let Err(error) = std::fs::write(file, format!("{mark}\n"))
         {

@@ -272,8 +272,8 @@ fn parse_number(text: &str) -> Result<u64, String> {
 
 /// Returns the request for all entries whose keys begin with `folder`, which ends with a slash.
 fn range_request(folder: &str) -> Value {
-    // The end of the range is exclusive. In ASCII, `0` comes right after `/`, so `a/b0` is the first
-    // key after all keys that begin with `a/b/`.
+    // The end of the range is exclusive. In ASCII, `0` comes right after `/`, so `a/b0` is the
+    // first key after all keys that begin with `a/b/`.
     let end = format!("{}0", folder.trim_end_matches('/'));
     json!({ "key": STANDARD.encode(folder), "range_end": STANDARD.encode(end) })
 }

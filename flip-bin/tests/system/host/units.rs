@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 
 use crate::support::{TIMEOUT, flip};
 
-/// Like PostgreSQL: `ExecStop=` waits for the main process, and a worker goes on writing without it.
+/// Like PostgreSQL: `ExecStop=` waits for the main process, and a worker goes on writing without
+/// it.
 const UNIT: &str = r#"[Service]
 ExecStart=/bin/sh -c 'echo starts %H >>/shared/log; trap "" TERM; while sleep 0.1; do echo writes %H >>/shared/log; done & wait'
 ExecStop=/bin/sh -c 'while kill -0 $MAINPID; do sleep 0.1; done; echo stops %H >>/shared/log'

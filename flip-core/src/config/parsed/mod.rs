@@ -68,8 +68,8 @@ settings! {
         cluster: ParsedCluster = "cluster", Custom("an object", read_cluster),
             r#"{"system": {"ip": {"config": {"interface": "eth0"}, "data": ["10.0.0.100"]}}}"#,
             default_text "no systems", default ParsedCluster::defaults();
-        /// A number of your choice. A file with a lower one than an earlier file is refused, and one
-        /// with a higher one overrides all earlier files.
+        /// A number of your choice. A file with a lower one than an earlier file is refused, and
+        /// one with a higher one overrides all earlier files.
         version: u64 = "version", Custom("a whole number", read_version), "7", default_json 0;
         /// Selects the defaults that are shown here. Set it to 2028: other files have
         /// [older ones](older.md#editions).

@@ -159,8 +159,8 @@ impl Gossip {
         }
     }
 
-    /// Sends the state to a server that has come up, if a third one has flaps. Its first contact may
-    /// have started just as lately and know none, and no digest would show the difference.
+    /// Sends the state to a server that has come up, if a third one has flaps. Its first contact
+    /// may have started just as lately and know none, and no digest would show the difference.
     pub(crate) fn share_flaps_of_others(&self, cx: &mut Ctx, members: &Membership, server: usize) {
         let has_flaps = |other: usize| other != server && members.has_flaps(other, cx.now);
         if members.is_full_mesh(cx) && (0..cx.config.servers.len()).any(has_flaps) {

@@ -1,6 +1,6 @@
-//! Keeps a system's items off this server while its hooks cannot run: they need to leave the sandbox
-//! and root has not allowed that, or their script is incomplete. Otherwise `alive` would fail, then
-//! `down` too, and the item would be unclean.
+//! Keeps a system's items off this server while its hooks cannot run: they need to leave the
+//! sandbox and root has not allowed that, or their script is incomplete. Otherwise `alive` would
+//! fail, then `down` too, and the item would be unclean.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -44,8 +44,8 @@ impl ReplicaManager {
     }
 
     /// Keeps an automatic removal of this server out of its catalog. The node would stop if it ran
-    /// a config without itself. The notes on its vote stay too, or it would ask to enter as a server
-    /// that must not vote.
+    /// a config without itself. The notes on its vote stay too, or it would ask to enter as a
+    /// server that must not vote.
     pub(in crate::node::replica) fn intercept_own_removal(&mut self, base: &mut LowerLayers) {
         let Replica { catalog, local, queued, withheld_removal, .. } = &mut self.replica;
         let removals = queued.entries.extract_if(.., |(key, record)| {
@@ -163,8 +163,8 @@ impl Replica {
         }
     }
 
-    /// Takes this server and the notes on its vote out of the keys that a full sync up to `floor` has
-    /// shown to be removed, if `forget_after` may have done that.
+    /// Takes this server and the notes on its vote out of the keys that a full sync up to `floor`
+    /// has shown to be removed, if `forget_after` may have done that.
     pub(in crate::node::replica) fn keep_own_entry(&mut self, removed: &mut Vec<CatalogKey>, floor: u64) {
         let forgets =
             self.applier.composed().is_some_and(|composed| composed.config().forget_after.is_some());

@@ -185,14 +185,14 @@ local function kill(unit: string)
   local is_signalled: { [string]: boolean } = {}
   repeat
     -- In this order, a command that systemd starts in between is not in the list.
-    local pids = systemctl.processes(show(unit))
+    local pids: { string } = systemctl.processes(show(unit))
     local control_pid = show(unit).ControlPID or "0"
     -- From another PID namespace, each process has the id 0.
     if control_pid == "0" or table.find(pids, "0") then
       break
     end
 
-    local victims = {}
+    local victims: { string } = {}
     for _, pid in pids do
       if not is_signalled[pid] and not descends_from(pid, control_pid) then
         is_signalled[pid] = true

@@ -123,18 +123,14 @@ fn remove_addresses(args: &ReleaseArgs, bundle: Option<&ConfigBundle>) -> Outcom
 
     // `release_items` spares the connections that are still draining after a graceful stop.
     let release = if args.unless_restarted { ip::release_items } else { ip::release };
-    let found = if marks.len() == usize::from(MAX_MARKS) {
-        // One pass will do for all. On a router, each takes long.
-        release(None)
-    } else {
-        marks
-            .into_iter()
-            .map(Some)
-            .map(release)
-            .collect::<io::Result<Vec<_>>>()
-            .map(|all| all.into_iter().flatten().collect())
-    };
-    let found = found.context("cannot list the addresses of this host")?;
+    // One pass will do for all marks. On a router, each takes long.
+    let is_all = marks.len() == usize::from(MAX_MARKS);
+    let passes = if is_all { vec![None] } else { marks.into_iter().map(Some).collect() };
+
+    let mut found = Vec::new();
+    for mark in passes {
+        found.extend(release(mark).context("cannot list the addresses of this host")?);
+    }
 
     let failures = print_results(&found)?;
     Ok(ExitCode::from(if failures > 0 { EXIT_INCOMPLETE } else { 0 }))

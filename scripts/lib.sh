@@ -11,9 +11,9 @@ fi
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 
 MIN_RUST=1.88
-# The commits that count as releases: the last one, and those before it.
+# The commit of the last release.
 # shellcheck disable=SC2034
-RELEASED=cad74acb OLDER_RELEASES=(2efe4220 f5c25d62 22b1e62 0991801 a547dcd a7e94e9 98c8019)
+RELEASED=cad74acb
 
 # The build for simulations and system tests. Every command selects the same packages, because other features would
 # optimize the core once more. It shares target/debug with the basic build: each puts its own `flip` there before its tests.
@@ -160,7 +160,7 @@ purpose() {
         tmux) echo "tmux, to try the terminal view" ;;
         */systemd) echo "systemd, to try the packages under it" ;;
         */ocf/*) echo "Pacemaker's resource agents, to run them" ;;
-        python3) echo "Python, for the tools that compare the API and make packages" ;;
+        python3) echo "Python, for the tools that make packages" ;;
         strip | *-strip) echo "binutils, to take the symbols out of the packaged program" ;;
         qemu-*-static | */libc.so.6) echo "QEMU and glibc, to run the program of another architecture" ;;
         dpkg-deb | rpmbuild | podman) echo "$1, to make a package or an image" ;;

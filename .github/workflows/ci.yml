@@ -16,7 +16,6 @@ jobs:
     # The scripts install their tools by the names that Debian has for them. The hosts of the system
     # tests are namespaces, which need root, and their orphans need an init.
     container:
-      # scripts/dev/api reads the rustdoc of this version.
       image: rust:1.95-bookworm
       options: --privileged --init
     steps:

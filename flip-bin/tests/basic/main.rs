@@ -1,7 +1,6 @@
 //! The basic tests of the real program: its commands, its generated pages, and daemons on loopback.
 
 mod commands;
-mod compat;
 mod docs;
 mod items;
 mod smoke;

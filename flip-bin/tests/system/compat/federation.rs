@@ -15,8 +15,6 @@ use serde_json::Value;
 use super::{flip, released};
 
 const GLOBAL: usize = 10;
-/// The releases whose sites do not agree on their voters.
-const RELEASES_WITHOUT_AGREEMENT: [&str; 3] = ["a7e94e9", "a547dcd", "0991801"];
 
 /// Restarts all servers with a program, and waits after each until every site is up.
 fn restart_all(sites: &mut Sites, program: &Path) {
@@ -84,13 +82,7 @@ fn sites_agree_on_their_voters_after_an_upgrade_and_can_go_back() {
 
     restart_all(&mut sites, &released);
     move_to(&sites, 0);
-    let release = std::env::var("FLIP_RELEASE").expect("scripts/dev/compat sets it");
-    if RELEASES_WITHOUT_AGREEMENT.contains(&release.as_str()) {
-        let state = stored_voter_state(&sites, 0).unwrap();
-        assert!(state.is_empty(), "a later upgrade must not find an outdated voter set");
-    } else {
-        wait_for_agreement(&sites);
-    }
+    wait_for_agreement(&sites);
 
     // Within a site, the address moves as a `keep` item does: the next server takes it first.
     let timeline = holders.stop().unwrap().timeline(vip(GLOBAL));

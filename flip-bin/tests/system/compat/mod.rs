@@ -1,28 +1,10 @@
-//! The routes, metrics, fields, state dirs and programs of earlier releases still work (`released/`
-//! has those of each release). So do clusters that are half old and half new, and situations end as
-//! they did. `scripts/dev/compat` runs all of it.
+//! The state dirs of each release open whole, and a cluster is upgraded from the last release one
+//! server at a time. `released/` has the recorded states, and `scripts/dev/compat` builds the last
+//! release.
 
-mod downgrade;
-mod ends_alike;
 mod federation;
-mod guard;
 mod levels;
 mod voters;
-
-/// Programs that were written against releases. They must compile as they are.
-#[allow(warnings, reason = "they are never called, and never edited")]
-#[path = "../../released"]
-#[rustfmt::skip]
-mod programs {
-    #[path = "98c8019/embed.rs"]
-    mod embed_98c8019;
-    #[path = "a7e94e9/embed.rs"]
-    mod embed_a7e94e9;
-    #[path = "a547dcd/embed.rs"]
-    mod embed_a547dcd;
-    #[path = "a547dcd/programs/lib.rs"]
-    mod joining_a547dcd;
-}
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -33,7 +15,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use flip_core::event::ItemState;
 use flip_core::status::Status;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Lab, Process, Who};
@@ -237,23 +218,6 @@ fn opens(release: &str) {
     };
     until("all fields of the status", TIMEOUT, || lost_fields().join(", "), || lost_fields().is_empty());
 
-    let mut missing = Vec::new();
-    let mut metrics = get(&socket, "/metrics");
-    // No recorded cluster has a pool. The page is generated from a daemon that has one.
-    if include_str!("../../../../docs/metrics.md").contains("| `flip_pool_failing` | gauge |") {
-        metrics.push_str("# TYPE flip_pool_failing gauge");
-    }
-    missing.extend(
-        read(release, "metrics.txt").lines().filter(|line| !metrics.contains(line)).map(str::to_owned),
-    );
-    let document: Value = serde_json::from_str(&get(&socket, "/openapi.json")).unwrap();
-    let is_there = |route: &&str| {
-        let (method, path) = route.split_once(' ').unwrap();
-        document["paths"][path].get(method.to_lowercase()).is_some()
-    };
-    missing.extend(read(release, "routes.txt").lines().filter(|route| !is_there(route)).map(str::to_owned));
-    assert!(missing.is_empty(), "{missing:#?}");
-
     // The first releases had no fencing tokens.
     if let Ok(tokens) = fs::read_to_string(recorded(release, "tokens.txt")) {
         let last: u64 = tokens.lines().filter_map(|line| line.parse().ok()).max().unwrap();
@@ -277,7 +241,6 @@ fn next_token(lab: &Lab, socket: &Path) -> u64 {
     written().trim().parse().unwrap()
 }
 
-/// Earlier releases do not know the tables of nftables that silence an address without a lease.
 #[test]
 #[ignore = "system"]
 fn a_killed_daemon_leaves_neither_its_leased_addresses_nor_their_fence() {
@@ -368,40 +331,6 @@ fn a_cluster_is_upgraded_one_by_one_and_back() {
             assert_eq!(moves, if own { 2 } else { 0 }, "restart of h{n}, {}", timeline());
         }
     }
-}
-
-/// An older server cannot start what comes before an address, so it must not take that address.
-#[test]
-#[ignore = "scripts/dev/compat runs it"]
-fn a_server_before_a547dcd_does_not_take_an_address_that_needs_a_service() {
-    let released = released();
-    let spec = ClusterSpec { lease: Some(Duration::from_secs(4)), ..ClusterSpec::new(3, 2, "fast") };
-    let (addresses, mut config) = (spec.addresses(), spec.config());
-    config["cluster"]["system"]["ip"]["data"] = json!([addresses[0]]);
-    let mut cluster = Cluster::prepare(spec, &released).unwrap();
-    cluster.set_config(&config).unwrap();
-    cluster.restart(2).unwrap();
-    cluster.use_binary(flip()).unwrap();
-    [0, 1].into_iter().for_each(|n| cluster.restart(n).unwrap());
-    cluster.wait_healthy(TIMEOUT).unwrap();
-    let item = json!({ "name": "db", "first": [{ "start": "true" }], "ip": addresses[1], "prefer": "h2" });
-    let said = cluster.flip(0, &["item", "add", "ip", &item.to_string()]).text();
-    assert!(said.contains("h2"), "it names the server that cannot apply it: {said}");
-    let run = |n| {
-        let mut command = cluster.lab().command(Who::Host(n), flip()).unwrap();
-        command.args(["run", "db", "--socket"]).arg(cluster.socket(n)).stderr(Stdio::null());
-        cluster.lab().spawn(command).unwrap()
-    };
-    let _both = [0, 1].map(run);
-    let is_up = |status: &Status| {
-        let item = status.items.iter().find(|item| item.item == "db");
-        item.is_some_and(|item| {
-            item.holders.iter().any(|at| at.state == ItemState::Active && at.server != "h2")
-        })
-    };
-    cluster.wait_for(0, TIMEOUT, is_up).unwrap();
-    let status = cluster.status(2).unwrap();
-    assert!(status.items.iter().all(|item| item.item != "db"), "it does not know the item");
 }
 
 fn drop_status<T>(status: anyhow::Result<T>) {

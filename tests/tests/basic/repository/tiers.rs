@@ -37,7 +37,7 @@ fn a_change_calls_for_the_checks_of_its_paths() {
     assert_eq!(parts_for(&["docs/internals/protocol.md", "flip-core/README.md"]), [""; 0]);
     assert_eq!(parts_for(&["docs/start.md"]), ["manual::"]);
     assert_eq!(parts_for(&["tests/models/leases.pml", "tests/meter/src/lib.rs"]), ["models", "sim"]);
-    assert_eq!(parts_for(&["tests/sim/src/main.rs"]), ["api", "sim", "sweeps"]);
+    assert_eq!(parts_for(&["tests/sim/src/main.rs"]), ["rustdoc", "sim", "sweeps"]);
     assert_eq!(parts_for(&["tests/fuzz/src/lib.rs", "ARCHITECTURE.md"]), [""; 0]);
     assert!(parts_for(&["tests/answers/cluster.json"]).contains(&"lua::".to_owned()));
     assert_eq!(parts_for(&["flip-bin/tests/system/addresses/lan.rs"]), ["addresses::"]);

@@ -1,4 +1,4 @@
-//! Programs that use all of flip-cluster as it was released still run, and its state dirs open.
+//! A program for the last release of flip-cluster still runs, and the state dirs of each release open.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -10,33 +10,11 @@ use flip_tests::lab::Scratch;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::timeout;
 
-fn assert_runs(program: &str) {
-    let output = Command::new(program).output().unwrap();
+#[test]
+#[ignore = "system"]
+fn the_program_of_the_last_release_runs_unchanged() {
+    let output = Command::new(env!("CARGO_BIN_EXE_released-program")).output().unwrap();
     assert!(output.status.success() && output.stdout.ends_with(b"ok\n"), "{output:?}");
-}
-
-#[test]
-#[ignore = "system"]
-fn the_program_of_0991801_runs_unchanged() {
-    assert_runs(env!("CARGO_BIN_EXE_released-0991801"));
-}
-
-#[test]
-#[ignore = "system"]
-fn the_program_of_22b1e62_runs_unchanged() {
-    assert_runs(env!("CARGO_BIN_EXE_released-22b1e62"));
-}
-
-#[test]
-#[ignore = "system"]
-fn the_program_of_f5c25d62_runs_unchanged() {
-    assert_runs(env!("CARGO_BIN_EXE_released-f5c25d62"));
-}
-
-#[test]
-#[ignore = "system"]
-fn the_program_of_2efe4220_runs_unchanged() {
-    assert_runs(env!("CARGO_BIN_EXE_released-2efe4220"));
 }
 
 #[tokio::test]

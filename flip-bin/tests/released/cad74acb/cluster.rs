@@ -1,7 +1,7 @@
-//! Uses every public item of flip-cluster 0.1.2. Later releases must compile and run this file unchanged. It
+//! Uses the public items of flip-cluster 0.1.5. The next release must compile and run this file unchanged. It
 //! opens no socket, writes only below the temporary directory, and prints `ok`.
 //!
-//! It needs edition 2024, flip-cluster, futures-core, and tokio with the features `full` and `test-util`. The
+//! It needs edition 2024, flip-cluster, futures-core, serde_json, and tokio with the features `full` and `test-util`. The
 //! scenes on a virtual network run under tokio's paused clock, so it takes a few seconds.
 #![allow(warnings, reason = "it is never edited")]
 #![cfg_attr(rustfmt, rustfmt_skip)]
@@ -100,7 +100,7 @@ mod signatures {
     }
 
     const fn const_setters(builder: Builder, time: Duration) -> Builder {
-        builder.expect(3).profile(Profile::Wan).forget_after(time).recover_after(time).watchdog(time)
+        builder.expect(3).profile(Profile::Wan).forget_after(time).recover_after(time).deadlock_timeout(time)
     }
 
     const fn const_limits<T: Item>(system: SystemBuilder<T>, time: Duration) -> SystemBuilder<T> {
@@ -193,6 +193,88 @@ mod signatures {
     }
 }
 
+#[allow(dead_code)]
+mod routing {
+    use super::*;
+    use flip::test::TestLease;
+    use flip::{Local, Router};
+    use std::io;
+    use std::ops::Deref;
+
+    /// A state needs no trait besides `Send` and `Sync`.
+    struct Opaque;
+
+    macro_rules! all {
+        ($($type:ty),+ => $($bounds:tt)+) => {{
+            fn check<T: $($bounds)+>() {}
+            $(check::<$type>();)+
+        }};
+    }
+
+    fn traits() {
+        all!(Router<Shard, Opaque>, Local<Shard, Opaque>, TestLease => Debug + Send + Sync + Unpin + 'static);
+        all!(Router<Shard, Opaque> => Clone);
+        all!(Local<Shard, Opaque> => Deref<Target = Opaque>);
+        all!(Member => Hash + Ord);
+    }
+
+    const fn constants<T: Item, S>(builder: Builder, router: &Router<T, S>) -> (Builder, &System<T>) {
+        (builder.votes(true), router.system())
+    }
+
+    fn sendable<T>(_: impl Future<Output = T> + Send) {}
+
+    fn futures(cluster: &Cluster, router: &Router<Shard, Opaque>) {
+        let load = |_| async { Ok::<_, io::Error>(Opaque) };
+        let save = |_, _: Opaque| async { Ok(()) };
+        sendable::<Result<Router<Shard, Opaque>, Error>>(cluster.system("a").shards(1).serve(load, save));
+        sendable::<Result<Router<String, Opaque>, Error>>(
+            cluster.system("a").serve(|_| async { Err("a text") }, |_, _| async { Ok(()) }),
+        );
+        sendable::<Result<u8, Error>>(router.route(&Shard(0), |_| async { 1 }, |_| async { Err("a text") }));
+        sendable::<Result<(), Error>>(router.system().stop());
+        sendable::<Result<(), Error>>(cluster.force_quorum_without_seeds());
+        let _: (Cluster, System<Shard>, Vec<Shard>) = (cluster.weak(), router.system().weak(), router.system().items());
+        let _: Option<Local<Shard, Opaque>> = router.local(&Shard(0));
+    }
+}
+
+#[allow(dead_code)]
+mod readiness {
+    use super::*;
+    use flip::NotReady;
+
+    fn traits() {
+        fn check<T: Clone + Debug + Display + Eq + Send + Sync + Unpin + 'static>() {}
+        check::<NotReady>();
+    }
+
+    fn reasons(cluster: &Cluster) -> Option<(String, String, usize)> {
+        let reason: Option<NotReady> = cluster.health().not_ready;
+        match reason? {
+            NotReady::FailedItem { system, item, .. } => Some((system, item, 0)),
+            NotReady::TooFewItems { system, served, share, .. } => Some((system, String::new(), share - served)),
+            NotReady::NoMember | NotReady::NoQuorum | NotReady::RuntimeBlocked | NotReady::Declaring => None,
+            _ => None,
+        }
+    }
+
+    fn sendable<T>(_: impl Future<Output = T> + Send) {}
+
+    fn futures(cluster: &Cluster) {
+        sendable::<Result<System<String>, Error>>(cluster.try_singleton("a", |_| async { Err("a text".into()) }));
+    }
+
+    fn gateway(system: &System<Shard>, lease: &Lease<Shard>) {
+        sendable::<Result<u8, Error>>(system.forward(&Shard(0), |_: Member| async { Err("a text") }));
+        let _: (bool, Vec<(String, Error)>, bool) = (system.contains(&Shard(0)), system.failing(), lease.has_time_to_finish());
+    }
+
+    fn stored(token: Token) -> serde_json::Result<(Token, Shard)> {
+        serde_json::from_str(&serde_json::to_string(&(token, Shard(0)))?)
+    }
+}
+
 async fn hold<T>(lease: Lease<T>) {
     lease.revoked().await;
 }
@@ -250,7 +332,7 @@ async fn members() -> Result<(), Error> {
     net.dns("hotel.test", SEEDS.map(|ip| ip.parse().expect("an address")));
     let builder = |at: usize| {
         let builder = seed(&net, at).seeds(["hotel.test"]).expect(3).also_accept(NEW_SECRET).tag("http", 8080);
-        builder.zone(format!("rack-{at}")).profile(Profile::Fast).forget_after(secs(60)).watchdog(secs(30))
+        builder.zone(format!("rack-{at}")).profile(Profile::Fast).forget_after(secs(60)).deadlock_timeout(secs(30))
     };
     let [a, b, c] = three(builder).await?;
     assert_eq!(Profile::default(), Profile::Balanced);

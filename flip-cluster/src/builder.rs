@@ -211,11 +211,6 @@ impl Builder {
         self
     }
 
-    /// The former name of [`deadlock_timeout`](Self::deadlock_timeout).
-    pub const fn watchdog(self, limit: Duration) -> Self {
-        self.deadlock_timeout(limit)
-    }
-
     /// Stores the member's state in a folder below `dir`, named after its [id](Self::id). Then the
     /// cluster and its items survive a restart of all members at once. By default nothing is
     /// stored.

@@ -1,9 +1,8 @@
-//! The interface between a node and its driver: one [`NodeInput`] goes in, [`NodeOutput`]s come
+//! The interface between a node and its driver: one [`Input`] goes in, [`Output`]s come
 //! out.
 //!
-//! These types are internal and may grow. They are exhaustive on purpose: a driver that matches
-//! them without `_` stops compiling when the node needs something new. [`Input`](crate::Input) and
-//! [`Output`](crate::Output) are the released subset, and document the variants that both have.
+//! The enums are exhaustive on purpose: a driver that matches them without `_` stops compiling when
+//! the node needs something new. `io.rs` has the commands and calls that they carry.
 //!
 //! The *program* is the process around the node: flip's daemon, or an application that embeds flip
 //! as a library.
@@ -32,22 +31,22 @@ use crate::wire::stored::{StoredFlags, StoredKeys};
 
 /// Something that has happened to a node.
 #[derive(Debug)]
-pub enum NodeInput<'a> {
+pub enum Input<'a> {
     /// The time of `Node::poll_timeout` has come.
     Timeout,
     /// The machine was suspended for this long. It must be the first input after the resume,
     /// because leases may have expired meanwhile (rule R7).
     Suspended { by: Duration },
-    /// Hand over all items and leave the cluster. [`NodeOutput::Stopped`] follows.
+    /// Hand over all items and leave the cluster. [`Output::Stopped`] follows.
     Leave,
-    /// An authorized command. The answer is a [`NodeOutput::Response`].
+    /// An authorized command. The answer is a [`Output::Response`].
     Command { request: u64, command: Command },
     /// Like [`Self::Command`], for a command with edits or a config file.
     Change { request: u64, command: Command, options: ChangeOptions },
-    /// An operator's command for the item of this name. The answer is a [`NodeOutput::Response`].
+    /// An operator's command for the item of this name. The answer is a [`Output::Response`].
     ItemCommand { request: u64, item: String, action: ItemAction },
     /// The program vouches that the silent voters are gone. The answer is a
-    /// [`NodeOutput::Response`].
+    /// [`Output::Response`].
     ForceQuorum { request: u64 },
     /// The operator or the program vouches that no cluster runs at the seeds that do not answer.
     /// That applies to the force that follows.
@@ -55,7 +54,9 @@ pub enum NodeInput<'a> {
     /// Another config file waits for the answer to a reload. So that reload does not wait for
     /// hooks, which the other file may be about to correct.
     FileQueued,
-    /// Another config of the same cluster, for a node without a catalog.
+    /// Another config of the same cluster, for a node without a catalog. Voters must change by one
+    /// server at a time, and the next only when a quorum of the previous voters runs the last
+    /// change. Otherwise two of them might grant the same lease to two servers.
     Config(Arc<Model>),
 
     /// A datagram has arrived.
@@ -64,14 +65,14 @@ pub enum NodeInput<'a> {
     Unreachable { addr: SocketAddr },
     /// A peer has sent a frame over TCP. The node answers at once or never.
     StreamRequest { conn: u64, data: &'a [u8] },
-    /// The answer to a [`NodeOutput::Stream`] or a [`NodeOutput::Poll`].
+    /// The answer to a [`Output::Stream`] or a [`Output::Poll`].
     StreamReply { data: &'a [u8] },
-    /// A [`NodeOutput::Stream`] got no answer.
+    /// A [`Output::Stream`] got no answer.
     StreamFailed { to: SocketAddr, fault: StreamFault },
-    /// The host of a [`NodeOutput::Poll`] has reset the connection, so nothing listens there. A
+    /// The host of a [`Output::Poll`] has reset the connection, so nothing listens there. A
     /// firewall's ICMP error does not count.
     PortClosed { addr: SocketAddr },
-    /// The result of a [`NodeOutput::Lookup`].
+    /// The result of a [`Output::Lookup`].
     LookedUp { name: String, result: Result<Vec<IpAddr>, String> },
 
     /// The result of a [`StateWrite::Catalog`].
@@ -79,10 +80,13 @@ pub enum NodeInput<'a> {
     /// The result of a [`StateWrite::VoterState`].
     VoterStateStored { succeeded: bool },
 
-    /// The result of an [`Effect::Hook`] or [`Effect::Post`]. An `alive` hook can set a `delay`.
-    /// After an error, that is the time until `alive` is called again (`flip.later`). After a
-    /// success, it is the time until `observe` is called.
-    HookDone { hook: u64, result: Result<(), String>, delay: Option<Duration> },
+    /// The result of an [`Output::Hook`] or an [`Effect::Post`]. An error is one line for the
+    /// operator.
+    HookDone { hook: u64, result: Result<(), String> },
+    /// An `alive` hook asks for a delay, right before its [`Self::HookDone`]. After an error, that is
+    /// the time until `alive` is called again (`flip.later`). After a success, it is the time until
+    /// `observe` is called.
+    HookDelay { hook: u64, delay: Duration },
     /// The result of an [`Effect::Refresh`]. It comes before any other input. `gone` has the
     /// positions of the items that are no longer on this host.
     Refreshed { id: u64, gone: Vec<usize> },
@@ -294,22 +298,24 @@ pub enum HostState<'a> {
 
 /// A task for the driver.
 #[derive(Debug)]
-pub enum NodeOutput {
+pub enum Output {
     /// Send a datagram.
     Datagram { to: SocketAddr, data: Vec<u8> },
-    /// Send a frame over TCP, and read one.
+    /// Send a frame over TCP, and read one. A frame is a big-endian `u32`, and that many bytes.
     Stream { to: SocketAddr, data: Vec<u8> },
-    /// Like [`Self::Stream`], but the only failure that is reported is [`NodeInput::PortClosed`].
+    /// Like [`Self::Stream`], but the only failure that is reported is [`Input::PortClosed`].
     Poll { to: SocketAddr, data: Vec<u8> },
-    /// The answer to a [`NodeInput::StreamRequest`].
+    /// The answer to a [`Input::StreamRequest`].
     StreamReply { conn: u64, data: Vec<u8> },
     /// Resolve a host name.
     Lookup { name: String },
     /// Write to the disk.
     Store(StateWrite),
-    /// Do something on the host, or in the program.
+    /// Run a hook, and answer with [`Input::HookDone`]. Hooks of one item never overlap.
+    Hook(HookCall),
+    /// Do something else on the host, or in the program.
     Effect(Effect),
-    /// The answer to a [`NodeInput::Command`]: one line for the operator.
+    /// The answer to a [`Input::Command`]: one line for the operator.
     Response { request: u64, result: Result<String, CommandFailure> },
     /// Log this as an error.
     Alert(Alert),
@@ -377,8 +383,6 @@ pub enum Effect {
     Config(Arc<Model>),
     /// Something has happened.
     Event(Event),
-    /// Run a hook.
-    Hook(HookCall),
     /// Run the `post` hook of a system.
     Post(PostCall),
     /// Abort a hook. The driver still reports the end of that hook.
@@ -408,19 +412,19 @@ pub enum Effect {
     Query { id: u64, text: String },
 }
 
-impl From<StateWrite> for NodeOutput {
+impl From<StateWrite> for Output {
     fn from(write: StateWrite) -> Self {
         Self::Store(write)
     }
 }
 
-impl From<Effect> for NodeOutput {
+impl From<Effect> for Output {
     fn from(effect: Effect) -> Self {
         Self::Effect(effect)
     }
 }
 
-impl From<Alert> for NodeOutput {
+impl From<Alert> for Output {
     fn from(alert: Alert) -> Self {
         Self::Alert(alert)
     }

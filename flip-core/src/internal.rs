@@ -22,11 +22,11 @@ pub use crate::embedded::{
 };
 pub use crate::interface::{
     Alert, ChangeMode, ChangeOptions, CommandFailure, Effect, FailureKind, HostFindings, HostInspection,
-    HostProblem, HostState, ItemAction, NodeInput, NodeOutput, ProgramSystems, ProgramWait, RecoveryCause,
-    ResourceCopy, ServiceSight, StateWrite, StopReason, SystemFault, SystemRole,
+    HostProblem, HostState, ItemAction, ProgramSystems, ProgramWait, RecoveryCause, ResourceCopy,
+    ServiceSight, StateWrite, StopReason, SystemFault, SystemRole,
 };
 pub use crate::lifecycle::{
-    ExchangeError, IsLocal, JoinError, JoinProcedure, JoinTarget, Lifecycle, LifecycleInput, LifecycleOutput,
+    CatalogFetch, ExchangeError, IsLocal, JoinError, JoinTarget, Lifecycle, LifecycleInput, LifecycleOutput,
     NodeRun, Server, ServerFile, StoredMembership, StoredNodeState, WaitReason,
 };
 pub use crate::node::explain::gauges::HealthGauges;
@@ -34,7 +34,6 @@ pub use crate::node::explain::hints::GUARD_PROBLEM;
 pub use crate::node::explain::partial_status::{ItemSelection, PartialStatus};
 pub use crate::node::explain::snapshot::StatusSnapshot;
 pub use crate::node::gossip::script_facts::{can_publish_facts, check_fact_name};
-pub use crate::node::released::{internal_input, released_output};
 pub use crate::node::replica::adoption::difference::NO_DIFFERENCE;
 pub use crate::node::setup::{HostSetup, NodeSetup, Protocol};
 pub use crate::report::shell::shell_quote;

@@ -80,12 +80,10 @@
 //! - [`event`] and [`record`] say what happened; [`status`], [`why`], [`plan`] and [`hint`] say how
 //!   things are, and why.
 //!
-//! Other public paths are hidden from this documentation. They serve flip's own crates, and
-//! programs that were written for earlier releases.
+//! Other public paths are hidden from this documentation. They serve flip's own crates.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
-mod aliases;
 mod base;
 pub mod catalog;
 pub mod config;
@@ -116,12 +114,12 @@ pub mod wire;
 #[cfg(test)]
 mod testing;
 
-pub use aliases::root::*;
 pub use base::time::Time;
 pub use base::{event, id, time};
+pub use interface::{Input, Output};
 pub use io::{
-    AddressResponder, Change, CheckFault, Command, DrainingConnections, HookAction, HookCall, Input,
-    Lifetime, Neighbour, Output, PostCall, RefreshCall,
+    AddressResponder, Change, CheckFault, Command, DrainingConnections, HookAction, HookCall, Lifetime,
+    Neighbour, PostCall, RefreshCall,
 };
 pub use node::{Node, Start};
 pub use placement::plan;

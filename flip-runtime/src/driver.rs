@@ -13,7 +13,6 @@
 mod commands;
 pub(crate) mod handler;
 mod receive;
-mod released;
 mod shutdown;
 
 use std::collections::{BTreeSet, HashMap};
@@ -22,8 +21,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flip_core::internal::{Effect, HostState, NodeInput, NodeOutput, StateWrite, StopReason};
+use flip_core::internal::{Effect, HostState, StateWrite, StopReason};
 use flip_core::wire::filter::HeaderFilter;
+use flip_core::{Input, Output};
 use flip_core::{Node, Time};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -32,7 +32,6 @@ use self::commands::Requester;
 pub use self::commands::{CommandError, CommandReply};
 use self::handler::EffectHandler;
 pub use self::receive::MAX_DATAGRAMS_PER_TURN;
-pub use self::released::Application;
 use self::shutdown::Shutdown;
 use crate::environment::{Environment, Sockets};
 use crate::net::stream::StreamEvent;
@@ -86,7 +85,7 @@ pub struct Driver {
     completion_sender: mpsc::UnboundedSender<Completion>,
     completions: mpsc::UnboundedReceiver<Completion>,
     /// The results of effects that the node has not been given yet.
-    immediate_results: Vec<NodeInput<'static>>,
+    immediate_results: Vec<Input<'static>>,
     /// The callers that wait for the response to a command.
     pending_commands: HashMap<u64, Box<dyn Requester>>,
     /// The last id of a command or a connection.
@@ -156,7 +155,7 @@ impl Driver {
         let mut frame = None;
 
         // This first input also carries out the outputs that the node has had since its creation.
-        self.deliver(app, NodeInput::Timeout);
+        self.deliver(app, Input::Timeout);
         // The time that the last turn has taken after its datagrams.
         let mut last_turn_rest = Duration::ZERO;
         loop {
@@ -224,15 +223,15 @@ impl Driver {
 
     /// Passes one input to the node, and carries out all resulting outputs.
     #[doc(hidden)]
-    pub fn deliver(&mut self, app: &mut impl EffectHandler, input: NodeInput<'_>) {
+    pub fn deliver(&mut self, app: &mut impl EffectHandler, input: Input<'_>) {
         self.report_suspend(app);
-        self.node.handle_input(input, self.env.now());
+        self.node.handle(input, self.env.now());
         self.finish_input(app);
     }
 
     /// Like [`Self::deliver`], for inputs that have arrived together.
     #[doc(hidden)]
-    pub fn deliver_batch(&mut self, app: &mut impl EffectHandler, inputs: Vec<NodeInput<'_>>) {
+    pub fn deliver_batch(&mut self, app: &mut impl EffectHandler, inputs: Vec<Input<'_>>) {
         self.report_suspend(app);
         self.node.handle_batch(inputs, self.env.now());
         self.finish_input(app);
@@ -241,7 +240,7 @@ impl Driver {
     /// Tells the node the present state of something around it. That causes no output.
     #[doc(hidden)]
     pub fn report(&mut self, state: HostState<'_>) {
-        self.node.handle_input(NodeInput::Host(state), self.env.now());
+        self.node.handle(Input::Host(state), self.env.now());
     }
 
     /// Ends the loop at once, as a crash would.
@@ -260,7 +259,7 @@ impl Driver {
     /// timers stood still meanwhile, so addresses may have outlived their leases.
     fn report_suspend(&mut self, app: &mut impl EffectHandler) {
         if let Some(by) = self.sockets.suspended() {
-            self.node.handle_input(NodeInput::Suspended { by }, self.env.now());
+            self.node.handle(Input::Suspended { by }, self.env.now());
             self.finish_input(app);
         }
     }
@@ -301,7 +300,7 @@ impl Driver {
         let now = self.env.now();
         if let Some(due) = self.node.poll_timeout().filter(|due| *due <= now) {
             app.record_lag(now.since(due));
-            self.deliver(app, NodeInput::Timeout);
+            self.deliver(app, Input::Timeout);
         }
 
         if self.shutdown_deadline(app).is_some_and(|deadline| deadline <= now) {
@@ -311,21 +310,19 @@ impl Driver {
 
     fn handle_completion(&mut self, app: &mut impl EffectHandler, completion: Completion) {
         match completion {
-            Completion::CatalogStored(id, result) => {
-                self.deliver(app, NodeInput::CatalogStored { id, result })
-            }
+            Completion::CatalogStored(id, result) => self.deliver(app, Input::CatalogStored { id, result }),
             Completion::VoterStateStored(result) => {
                 self.log_voter_state_write(&result);
-                self.deliver(app, NodeInput::VoterStateStored { succeeded: result.is_ok() });
+                self.deliver(app, Input::VoterStateStored { succeeded: result.is_ok() });
             }
             Completion::LookupDone(name, result) => {
                 self.log_lookup(&name, &result);
-                self.deliver(app, NodeInput::LookedUp { name, result });
+                self.deliver(app, Input::LookedUp { name, result });
             }
-            Completion::PollDone(_, Ok(data)) => self.deliver(app, NodeInput::StreamReply { data: &data }),
+            Completion::PollDone(_, Ok(data)) => self.deliver(app, Input::StreamReply { data: &data }),
             Completion::PollDone(addr, Err(error)) => {
                 if error.kind() == io::ErrorKind::ConnectionRefused {
-                    self.deliver(app, NodeInput::PortClosed { addr });
+                    self.deliver(app, Input::PortClosed { addr });
                 }
             }
         }
@@ -369,29 +366,33 @@ impl Driver {
     }
 
     fn drain_outputs(&mut self, app: &mut impl EffectHandler) {
-        while let Some(output) = self.node.next_output() {
+        while let Some(output) = self.node.poll_output() {
             match output {
-                NodeOutput::Datagram { to, data } => self.sockets.send_to(&data, to),
-                NodeOutput::Stream { to, data } => {
+                Output::Datagram { to, data } => self.sockets.send_to(&data, to),
+                Output::Stream { to, data } => {
                     tokio::spawn(self.sockets.ask(to, data, self.frame_sender.clone()));
                 }
-                NodeOutput::Poll { to, data } => self.start_poll(to, data),
-                NodeOutput::StreamReply { data, .. } => {
+                Output::Poll { to, data } => self.start_poll(to, data),
+                Output::StreamReply { data, .. } => {
                     if let Some(reply) = self.stream_reply.take() {
                         // The peer may be gone.
                         let _ = reply.send(data);
                     }
                 }
-                NodeOutput::Lookup { name } => self.start_lookup(name),
-                NodeOutput::Store(write) => self.pass_write_to_store(app, write),
-                NodeOutput::Effect(effect) => self.apply_effect(app, effect),
-                NodeOutput::Response { request, result } => {
+                Output::Lookup { name } => self.start_lookup(name),
+                Output::Store(write) => self.pass_write_to_store(app, write),
+                Output::Hook(call) => {
+                    self.extend_shutdown_for(&call);
+                    self.immediate_results.extend(app.start_hook(&self.node, call));
+                }
+                Output::Effect(effect) => self.apply_effect(app, effect),
+                Output::Response { request, result } => {
                     if let Some(requester) = self.pending_commands.remove(&request) {
                         requester.respond(result);
                     }
                 }
-                NodeOutput::Alert(alert) => tracing::error!("{alert}"),
-                NodeOutput::Stopped(reason) => self.on_stopped(reason),
+                Output::Alert(alert) => tracing::error!("{alert}"),
+                Output::Stopped(reason) => self.on_stopped(reason),
             }
         }
     }
@@ -457,7 +458,6 @@ impl Driver {
     fn apply_effect(&mut self, app: &mut impl EffectHandler, effect: Effect) {
         match &effect {
             Effect::Config(config) => self.sockets.configure_by_model(config),
-            Effect::Hook(call) => self.extend_shutdown_for(call),
             Effect::Event(event) => {
                 if let Some(store) = &mut self.store {
                     store.note_event(event);

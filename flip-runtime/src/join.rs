@@ -1,10 +1,9 @@
-//! The client side of joining: asks the members of a cluster to admit this server, and fetches the
-//! catalog. Those functions are in `procedures.rs`. [`ask_program`] uses the same protocol for a
-//! request to the program that runs another node.
+//! The client side of the join protocol: [`catalog`] fetches a cluster's catalog, and [`ask_program`]
+//! sends a request to the program that runs another node.
 //!
 //! This file has the helpers that they share.
 
-mod procedures;
+mod fetch;
 mod program_query;
 pub(crate) mod tasks;
 
@@ -13,7 +12,7 @@ use std::net::SocketAddr;
 
 use flip_core::config::SeedAddress;
 
-pub use self::procedures::{catalog, catalog_by_name, join, join_by_name, join_in, join_or_bootstrap};
+pub use self::fetch::catalog;
 pub use self::program_query::ask_program;
 use crate::environment::{Environment, Host};
 

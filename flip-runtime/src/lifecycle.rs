@@ -129,7 +129,7 @@ impl StartingServer {
             };
             lifecycle.handle(input, env.now(), &|addr| host.is_local(addr));
 
-            while let Some(output) = lifecycle.next_output() {
+            while let Some(output) = lifecycle.poll_output() {
                 match output {
                     LifecycleOutput::Resolve { id, seeds } => tasks.resolve(id, seeds),
                     LifecycleOutput::Exchange { id, to, data } => tasks.exchange(id, to, data),

@@ -17,7 +17,7 @@
 //! use std::future::ready;
 //! use std::sync::{Arc, Mutex};
 //!
-//! use flip_core::config::{Overrides, Source};
+//! use flip_core::config::{ConfigOverrides, ConfigSource};
 //! use flip_core::event::{Event, ItemState};
 //! use flip_systems::system::{Context, HookFuture, ObserveFuture};
 //! use flip_systems::{Flip, Registry, System};
@@ -61,8 +61,8 @@
 //!     "cluster": {"system": {"shard": {"data": ["north", "south"]}}},
 //! }"#;
 //! # let text = &text.replace("2200", &port);
-//! let overrides = Overrides { id: Some("a"), ..Overrides::default() };
-//! let source = Source { file: "cluster.json", text };
+//! let overrides = ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() };
+//! let source = ConfigSource { file: "cluster.json", text };
 //! let (builder, _warnings) = Flip::from_text(&source, &overrides, registry)?;
 //! let flip = builder.editable()?.start().await?;
 //!
@@ -103,8 +103,7 @@
 //! - [`flip::files`] reads a config together with the files next to it.
 //! - [`lua`] runs scripts as hooks, each call in an isolated state, on separate threads.
 //!
-//! Other public paths are hidden from this documentation. They serve the daemon, and programs that
-//! were written for earlier releases.
+//! Other public paths are hidden from this documentation. They serve the daemon.
 //!
 //! # Features
 //!
@@ -125,7 +124,6 @@
 )]
 #![warn(missing_docs)]
 
-mod aliases;
 #[doc(hidden)]
 pub mod check;
 pub mod flip;
@@ -147,7 +145,6 @@ pub mod run;
 pub mod system;
 mod watchdog;
 
-pub use aliases::root::*;
 pub use flip::registry::Registry;
 pub use flip::{Flip, Handle, NodeEvent};
 pub use system::System;

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use flip_core::internal::{NodeInput, ProgramSystems, SystemRole};
+use flip_core::Input;
+use flip_core::internal::{ProgramSystems, SystemRole};
 use flip_runtime::driver::Driver;
 
 use super::{Agent, DeclaredSystem, Reply, SystemView};
@@ -74,7 +75,7 @@ impl Agent {
             (name.clone(), if is_stopped { SystemRole::Stopped } else { system.role })
         });
         let systems = ProgramSystems(roles.collect());
-        driver.deliver(self, NodeInput::Declares(systems));
+        driver.deliver(self, Input::Declares(systems));
         self.systems_changed = true;
     }
 }

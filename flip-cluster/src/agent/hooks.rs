@@ -14,10 +14,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use flip_core::Input;
 use flip_core::event::{Event, ItemState, Reason};
 use flip_core::id::{ItemId, ItemRef};
 use flip_core::internal::Model;
-use flip_core::internal::{NodeInput, is_shard_of};
+use flip_core::internal::is_shard_of;
 use flip_core::{HookAction, HookCall, Node, Time};
 use flip_runtime::clock;
 use flip_runtime::driver::Driver;
@@ -168,7 +169,7 @@ impl Agent {
                     // The node takes no step for an item while its `alive` hook runs.
                     self.end_warm_up(driver, item);
                     self.resigned.insert(item);
-                    driver.deliver(self, NodeInput::Resigned { item });
+                    driver.deliver(self, Input::Resigned { item });
                 }
             }
         }
@@ -236,7 +237,7 @@ impl Agent {
         // hook, so the failure is reported like that of a command of `flip run`.
         let input = match self.warm_ups.detach_hook(item) {
             Some(hook) => hook_done(hook, Err(why)),
-            None => NodeInput::CommandFailed { item, why },
+            None => Input::CommandFailed { item, why },
         };
         driver.deliver(self, input);
     }
@@ -286,8 +287,8 @@ impl UnfinishedHandlers {
     }
 }
 
-pub(super) const fn hook_done(hook: u64, result: Result<(), String>) -> NodeInput<'static> {
-    NodeInput::HookDone { hook, result, delay: None }
+pub(super) const fn hook_done(hook: u64, result: Result<(), String>) -> Input<'static> {
+    Input::HookDone { hook, result }
 }
 
 pub(super) fn item_id(config: &Model, at: ItemRef) -> ItemId {

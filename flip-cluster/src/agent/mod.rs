@@ -40,10 +40,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use flip_core::HookCall;
+use flip_core::Input;
 use flip_core::event::Event;
 use flip_core::id::ItemId;
 use flip_core::internal::Model;
-use flip_core::internal::{CommandFailure, Effect, NodeInput, StateWrite};
+use flip_core::internal::{CommandFailure, Effect, StateWrite};
 use flip_core::{Command, Node, Time};
 use flip_runtime::driver::{CommandError, CommandReply, Driver};
 use flip_runtime::environment::{Environment, Host};
@@ -288,7 +290,7 @@ impl EffectHandler for Agent {
             Request::Command(command, reply) => driver.submit(self, command, reply),
             Request::ForceQuorum { vouches_for_seeds, reply } => {
                 if vouches_for_seeds {
-                    driver.deliver(self, NodeInput::VouchForSeeds);
+                    driver.deliver(self, Input::VouchForSeeds);
                 }
                 driver.force_quorum(self, reply);
             }
@@ -298,7 +300,7 @@ impl EffectHandler for Agent {
             }
             Request::Stop { system, view, reply } => self.stop(driver, &system, &view, reply),
             Request::Broadcast(data) => {
-                driver.deliver(self, NodeInput::SendMessage { to: None, topic: BROADCAST_TOPIC, data })
+                driver.deliver(self, Input::SendMessage { to: None, topic: BROADCAST_TOPIC, data })
             }
             Request::WatchMembers(watcher) => {
                 // The members may have changed since the reader has looked.
@@ -327,7 +329,13 @@ impl EffectHandler for Agent {
         }
     }
 
-    fn handle_effect(&mut self, node: &Node, effect: Effect) -> Option<NodeInput<'static>> {
+    fn start_hook(&mut self, node: &Node, call: HookCall) -> Option<Input<'static>> {
+        let config = self.config.clone()?;
+        let HookProgress::Done(result) = self.run_hook(node, &config, &call) else { return None };
+        Some(hook_done(call.id, result))
+    }
+
+    fn handle_effect(&mut self, node: &Node, effect: Effect) -> Option<Input<'static>> {
         let config = self.config.clone()?;
 
         match effect {
@@ -352,15 +360,10 @@ impl EffectHandler for Agent {
                 self.log_event(node, &config, &event);
                 self.note_failing(&config, &event);
             }
-            Effect::Hook(call) => {
-                if let HookProgress::Done(result) = self.run_hook(node, &config, &call) {
-                    return Some(hook_done(call.id, result));
-                }
-            }
             // A program has no `post` hook and no addresses with a lifetime, so these two effects
             // succeed at once.
             Effect::Post(call) => return Some(hook_done(call.id, Ok(()))),
-            Effect::Refresh(call) => return Some(NodeInput::Refreshed { id: call.id, gone: Vec::new() }),
+            Effect::Refresh(call) => return Some(Input::Refreshed { id: call.id, gone: Vec::new() }),
             Effect::Message { from, topic, data } => {
                 if topic == BROADCAST_TOPIC {
                     self.pass_on_broadcast(&config.servers[from].id, &data);

@@ -6,8 +6,9 @@
 //! - It has declared the system with another number of shards than the cluster has.
 //! - The program's runtime is blocked, so that no handler can run.
 
+use flip_core::Input;
 use flip_core::internal::ModelSystem;
-use flip_core::internal::{NodeInput, SystemFault};
+use flip_core::internal::SystemFault;
 use flip_runtime::driver::Driver;
 
 use super::Agent;
@@ -28,7 +29,7 @@ impl Agent {
             } else if !self.unserved.remove(&system.name) {
                 continue;
             }
-            driver.deliver(self, NodeInput::Serves { system: system.name.clone(), fault });
+            driver.deliver(self, Input::Serves { system: system.name.clone(), fault });
         }
     }
 

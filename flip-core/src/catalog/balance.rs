@@ -302,7 +302,7 @@ pub(crate) mod tests {
     use serde_json::{Map, json};
 
     use super::*;
-    use crate::catalog::{CatalogRecord, ComposedModel, LocalSettings, open};
+    use crate::catalog::{CatalogRecord, ComposedConfig, LocalSettings, open};
     use crate::config::{self, ConfigOverrides, ConfigSource, EMBEDDED, RUN_HANDLERS};
 
     /// Returns the catalog of the members `m1` to `mN`. A system has a name, a number of items and
@@ -398,7 +398,7 @@ pub(crate) mod tests {
     impl Cluster {
         fn new(members: usize, systems: &[(&str, usize, &str)]) -> Self {
             let (catalog, local) = library_catalog(members, systems);
-            let config = ComposedModel::new(&catalog, &local).expect("a config").config().clone();
+            let config = ComposedConfig::new(&catalog, &local).expect("a config").config().clone();
             let last_stage = MemberStage::Established;
             Self { catalog, local, config, unavailable: Vec::new(), is_served: false, last_stage }
         }
@@ -432,7 +432,7 @@ pub(crate) mod tests {
                     self.catalog.merge(key, record);
                 }
                 self.config =
-                    ComposedModel::new(&self.catalog, &self.local).expect("a config").config().clone();
+                    ComposedConfig::new(&self.catalog, &self.local).expect("a config").config().clone();
                 moves.push(before.iter().zip(self.places()).filter(|(old, new)| *old != new).count());
             }
         }

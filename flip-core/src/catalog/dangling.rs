@@ -237,7 +237,7 @@ pub(super) fn systems_of(server: &str) -> BTreeSet<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::{Catalog, ComposedModel, FileLayer, LocalSettings};
+    use crate::catalog::{Catalog, ComposedConfig, FileLayer, LocalSettings};
     use crate::config::ClusterKey;
 
     const FILE: &str = r#"{"quorum": 2, "servers": {
@@ -302,7 +302,7 @@ mod tests {
             for (key, value) in expected {
                 assert_eq!(catalog.value(&key).as_deref(), Some(value), "{edits}: {key}");
             }
-            let composed = ComposedModel::new(&catalog, &LocalSettings::alone("c", ClusterKey([1; 32])));
+            let composed = ComposedConfig::new(&catalog, &LocalSettings::alone("c", ClusterKey([1; 32])));
             let composed = composed.expect("a config");
             let dangling: Vec<_> = composed.warnings().iter().filter(|warning| warning.is_dangling).collect();
             assert!(dangling.is_empty(), "{edits}: {dangling:?}");

@@ -14,7 +14,6 @@
 use super::entry::CatalogEntry;
 use super::file::FileLayer;
 use super::store::Catalog;
-pub use crate::aliases::catalog_disk::*;
 use crate::base::codec::{self, CorruptFile};
 use crate::base::limits;
 

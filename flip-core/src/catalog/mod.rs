@@ -61,7 +61,6 @@ mod tests;
 /// announce it to each other.
 pub const FEATURE_VERSION: u16 = 3;
 
-pub use crate::aliases::catalog::*;
 pub use crate::config::{LOCAL_KEYS, VOTES};
 pub use apply_edit::HOME;
 pub use bootstrap::BootstrapSettings;
@@ -73,8 +72,7 @@ pub(crate) use compose::EntryWarning;
 #[doc(hidden)]
 pub use compose::stored_programs;
 pub use compose::{InvalidCatalog, config, script_names};
-pub use composed::ComposedConfig;
-pub(crate) use composed::ComposedModel;
+pub(crate) use composed::ComposedConfig;
 pub use edit::Edit;
 pub(crate) use entry::HomeKey;
 pub use entry::{COUNT_MAX, CatalogEntry, CatalogKey, CatalogRecord, LamportStamp};

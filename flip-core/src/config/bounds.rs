@@ -4,8 +4,6 @@
 
 use std::ops::RangeInclusive;
 
-pub use crate::aliases::config_bounds::*;
-
 /// Largest config file, in bytes. It has room for [`ITEMS`] items with names of 16 bytes, and stays
 /// below the 2 MiB of a file that servers accept from each other.
 pub const FILE_BYTES: usize = 2_000_000;

@@ -18,8 +18,6 @@ use super::rows::{Settings, settings};
 use super::{Config, bounds, constraints, ip};
 use crate::base::secret::Secret;
 
-pub use crate::aliases::config_pool::*;
-
 /// The default of `service`.
 pub const DEFAULT_POOL_SERVICE: &str = "/yaim_service/";
 /// The port of etcd, if a URL names none.

@@ -28,7 +28,6 @@ use super::problem::Problems;
 use super::raw::{JsonNode, abbreviate};
 use super::rows::{GivenKeys, settings};
 use super::{Config, bounds};
-pub use crate::aliases::config_privileges::*;
 
 /// With a `ping_timeout` this short, the daemon needs real-time priority. If its loop is late by a
 /// third of the timeout, it casts no ballots.

@@ -36,7 +36,7 @@ use self::interface::Context;
 pub use self::interface::{ExchangeError, JoinError, LifecycleInput, LifecycleOutput, WaitReason};
 pub use self::join::JoinTarget;
 use self::join::{JoinResult, JoinRounds};
-pub use self::procedure::JoinProcedure;
+pub use self::procedure::CatalogFetch;
 use self::procedure::Rounds;
 pub use self::server::{IsLocal, NodeRun, Server, ServerFile, StoredMembership, StoredNodeState};
 use crate::base::time::Time;
@@ -99,7 +99,7 @@ impl Lifecycle {
     }
 
     /// Returns the next task for the driver.
-    pub fn next_output(&mut self) -> Option<LifecycleOutput> {
+    pub fn poll_output(&mut self) -> Option<LifecycleOutput> {
         self.cx.outputs.pop_front()
     }
 

@@ -9,7 +9,7 @@ use super::*;
 use crate::base::limits;
 use crate::catalog::{self, Catalog, CatalogKey, CatalogRecord, LamportStamp};
 use crate::config::{self, ConfigOverrides, ConfigSource};
-use crate::interface::{NodeInput, NodeOutput, StateWrite};
+use crate::interface::{Input, Output, StateWrite};
 use crate::node::Node;
 
 const START: Time = Time::from_millis(1000);
@@ -65,16 +65,16 @@ fn start_node(server: &Server, seed_addresses: Vec<SocketAddr>) -> Node {
 }
 
 /// Passes an input to a node whose writes succeed at once. Returns its other outputs.
-fn feed(node: &mut Node, input: NodeInput<'_>, now: Time) -> Vec<NodeOutput> {
-    node.handle_input(input, now);
+fn feed(node: &mut Node, input: Input<'_>, now: Time) -> Vec<Output> {
+    node.handle(input, now);
     let mut others = Vec::new();
-    while let Some(output) = node.next_output() {
+    while let Some(output) = node.poll_output() {
         match output {
-            NodeOutput::Store(StateWrite::Catalog { id, .. }) => {
-                node.handle_input(NodeInput::CatalogStored { id, result: Ok(()) }, now);
+            Output::Store(StateWrite::Catalog { id, .. }) => {
+                node.handle(Input::CatalogStored { id, result: Ok(()) }, now);
             }
-            NodeOutput::Store(StateWrite::VoterState(_)) => {
-                node.handle_input(NodeInput::VoterStateStored { succeeded: true }, now);
+            Output::Store(StateWrite::VoterState(_)) => {
+                node.handle(Input::VoterStateStored { succeeded: true }, now);
             }
             output => others.push(output),
         }
@@ -118,7 +118,7 @@ impl Run {
         let end = self.now + Duration::from_millis(ms);
         while self.result.is_none() && self.now < end {
             if let Some(member) = &mut self.member {
-                feed(member, NodeInput::Timeout, self.now);
+                feed(member, Input::Timeout, self.now);
             }
             self.give(LifecycleInput::Timeout);
             self.now += Duration::from_millis(50);
@@ -131,7 +131,7 @@ impl Run {
         self.lifecycle.handle(input, self.now, &|addr| addr.ip() == ip);
 
         let mut reply = None;
-        for output in Vec::from_iter(std::iter::from_fn(|| self.lifecycle.next_output())) {
+        for output in Vec::from_iter(std::iter::from_fn(|| self.lifecycle.poll_output())) {
             match output {
                 LifecycleOutput::Resolve { id, .. } => {
                     self.give(LifecycleInput::Resolved { id, result: Err("no such name".into()) });
@@ -161,8 +161,8 @@ impl Run {
         let Some(member) = self.member.as_mut().filter(|_| to == addr(1)) else {
             return Err(ExchangeError::Unreachable("no route to host".into()));
         };
-        for output in feed(member, NodeInput::StreamRequest { conn: 1, data: &data }, self.now) {
-            if let NodeOutput::StreamReply { data, .. } = output {
+        for output in feed(member, Input::StreamRequest { conn: 1, data: &data }, self.now) {
+            if let Output::StreamReply { data, .. } = output {
                 return Ok(data);
             }
         }
@@ -252,12 +252,12 @@ fn a_member_sends_beacons_to_the_present_addresses_of_its_seeds() {
         for _ in 0..12 {
             now += limits::SEED_BEACON_INTERVAL;
             last_beacons.clear();
-            for output in feed(&mut node, NodeInput::Timeout, now) {
+            for output in feed(&mut node, Input::Timeout, now) {
                 match output {
-                    NodeOutput::Datagram { to, data } if data.is_empty() => last_beacons.push(to),
-                    NodeOutput::Lookup { name } => {
+                    Output::Datagram { to, data } if data.is_empty() => last_beacons.push(to),
+                    Output::Lookup { name } => {
                         let result = Ok([1, seeds[0], seeds[1]].map(|host| addr(host).ip()).to_vec());
-                        feed(&mut node, NodeInput::LookedUp { name, result }, now);
+                        feed(&mut node, Input::LookedUp { name, result }, now);
                     }
                     _ => {}
                 }

@@ -8,7 +8,7 @@
 //! 4. `settle` counts the quorum, runs the steps of the items, and sends the messages. Inputs
 //!    that arrive together, such as the results of many hooks, share this stage.
 //!
-//! The driver then fetches the results with `NodeParts::next_output`. `replica` manages this node's
+//! The driver then fetches the results with `NodeParts::poll_output`. `replica` manages this node's
 //! copy of the catalog.
 
 mod agreement;
@@ -27,7 +27,7 @@ use crate::base::event::Event;
 use crate::base::time::Time;
 use crate::config::Model;
 use crate::interface::StateWrite;
-use crate::interface::{HostState, NodeInput};
+use crate::interface::{HostState, Input};
 use crate::node::discovery::Discovery;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -59,7 +59,7 @@ enum ConfigChange {
 
 impl NodeParts {
     /// Handles inputs that have arrived together, and settles once for all of them.
-    pub(crate) fn handle<'a>(&mut self, inputs: impl IntoIterator<Item = NodeInput<'a>>, now: Time) {
+    pub(crate) fn handle<'a>(&mut self, inputs: impl IntoIterator<Item = Input<'a>>, now: Time) {
         let mut must_settle = false;
         for input in inputs {
             must_settle |= self.route(input, now);
@@ -70,9 +70,9 @@ impl NodeParts {
     }
 
     /// Takes an input through the first three stages. Returns whether the node has to settle.
-    fn route(&mut self, input: NodeInput<'_>, now: Time) -> bool {
+    fn route(&mut self, input: Input<'_>, now: Time) -> bool {
         // The driver repeats this input in each turn of its loop, so it skips the other stages.
-        if let NodeInput::Host(state) = input {
+        if let Input::Host(state) = input {
             self.set_host_state(state);
             return false;
         }
@@ -80,25 +80,25 @@ impl NodeParts {
         let must_settle = self.prepare_input(now);
         let Self { base, items, replica, .. } = self;
         match input {
-            NodeInput::Timeout => self.run_timers(),
-            NodeInput::Suspended { by } => items.on_suspended(base, by),
-            NodeInput::Leave => self.on_leave(),
-            NodeInput::Command { request, command } => self.on_command(request, &command),
-            NodeInput::Change { request, command, options } => {
+            Input::Timeout => self.run_timers(),
+            Input::Suspended { by } => items.on_suspended(base, by),
+            Input::Leave => self.on_leave(),
+            Input::Command { request, command } => self.on_command(request, &command),
+            Input::Change { request, command, options } => {
                 self.on_catalog_command(request, &command, options)
             }
-            NodeInput::ItemCommand { request, item, action } => self.on_item_command(request, &item, action),
-            NodeInput::ForceQuorum { request } => self.on_force_quorum(request),
-            NodeInput::VouchForSeeds => self.discovery.vouch_for_seeds(),
-            NodeInput::FileQueued => replica.on_file_queued(),
-            NodeInput::Config(config) => {
+            Input::ItemCommand { request, item, action } => self.on_item_command(request, &item, action),
+            Input::ForceQuorum { request } => self.on_force_quorum(request),
+            Input::VouchForSeeds => self.discovery.vouch_for_seeds(),
+            Input::FileQueued => replica.on_file_queued(),
+            Input::Config(config) => {
                 // `switch_config` ends with `settle`, so the last stages are not repeated below.
                 let config = replica.with_resolved_hosts(config);
                 self.switch_config(config, ConfigChange::Own);
                 return false;
             }
 
-            NodeInput::Datagram { from, data } => {
+            Input::Datagram { from, data } => {
                 // A refused datagram changes nothing, so a flood of them must not cost a `settle`
                 // each. The exception is if `prepare_input` has found something to do.
                 let is_accepted = self.on_datagram(from, data);
@@ -106,16 +106,16 @@ impl NodeParts {
                     return false;
                 }
             }
-            NodeInput::Unreachable { addr } => {
+            Input::Unreachable { addr } => {
                 let (addr, _) = base.cx.channel.paths.origin(addr);
                 base.members.on_unreachable(&mut base.cx, addr);
                 self.discovery.on_unreachable(addr, now);
             }
-            NodeInput::PortClosed { addr } => self.discovery.on_port_closed(addr, now),
-            NodeInput::StreamRequest { conn, data } => self.on_stream_request(conn, data),
-            NodeInput::StreamReply { data } => self.on_stream_reply(data),
-            NodeInput::StreamFailed { to, fault } => base.members.on_stream_failed(&mut base.cx, to, &fault),
-            NodeInput::LookedUp { name, result } => {
+            Input::PortClosed { addr } => self.discovery.on_port_closed(addr, now),
+            Input::StreamRequest { conn, data } => self.on_stream_request(conn, data),
+            Input::StreamReply { data } => self.on_stream_reply(data),
+            Input::StreamFailed { to, fault } => base.members.on_stream_failed(&mut base.cx, to, &fault),
+            Input::LookedUp { name, result } => {
                 base.members.seeds.on_lookup(&mut base.cx, &name, &result);
                 // A DNS answer may yield a new config, with another address for a server.
                 if let Some(config) = replica.on_lookup_result(base, &name, result) {
@@ -125,74 +125,70 @@ impl NodeParts {
                 }
             }
 
-            NodeInput::CatalogStored { id, result } => self.on_catalog_stored(id, result),
-            NodeInput::VoterStateStored { succeeded } => {
+            Input::CatalogStored { id, result } => self.on_catalog_stored(id, result),
+            Input::VoterStateStored { succeeded } => {
                 if let Some(voters) = &mut self.voters {
                     voters.on_written(base, succeeded);
                 }
             }
 
-            NodeInput::HookDone { hook, result, delay } => {
-                if let Some(delay) = delay {
-                    items.table.request_delay(hook, delay);
-                }
-                items.on_hook_done(base, hook, result);
-            }
-            NodeInput::Refreshed { id, gone } => items.on_refreshed(base, id, &gone),
-            NodeInput::Checked { id, result } => {
+            Input::HookDelay { hook, delay } => items.table.request_delay(hook, delay),
+            Input::HookDone { hook, result } => items.on_hook_done(base, hook, result),
+            Input::Refreshed { id, gone } => items.on_refreshed(base, id, &gone),
+            Input::Checked { id, result } => {
                 items.fitness.on_check_done(base, &mut items.table, &items.assignment, id, result)
             }
-            NodeInput::Monitored { item, present } => {
+            Input::Monitored { item, present } => {
                 if let Some(at) = base.cx.find_item(item) {
                     items.on_observe_result(base, at, present, now);
                 }
             }
-            NodeInput::ResourcesProbed { item, copies } => items.on_resources_probed(base, item, copies),
-            NodeInput::ServiceSeen { item, sight } => items.on_service_seen(base, item, sight),
-            NodeInput::HostInspected { id, findings } => replica.on_host_inspected(base, items, id, findings),
-            NodeInput::Probed { item, answered } => items.on_probed(base, item, answered),
-            NodeInput::WitnessAnswered { nonce } => base.members.witness.on_pong(nonce),
-            NodeInput::QueryAnswered { id, text } => replica.on_program_response(id, text),
-            NodeInput::SendMessage { to, topic, data } => base.members.relay(&mut base.cx, to, topic, data),
+            Input::ResourcesProbed { item, copies } => items.on_resources_probed(base, item, copies),
+            Input::ServiceSeen { item, sight } => items.on_service_seen(base, item, sight),
+            Input::HostInspected { id, findings } => replica.on_host_inspected(base, items, id, findings),
+            Input::Probed { item, answered } => items.on_probed(base, item, answered),
+            Input::WitnessAnswered { nonce } => base.members.witness.on_pong(nonce),
+            Input::QueryAnswered { id, text } => replica.on_program_response(id, text),
+            Input::SendMessage { to, topic, data } => base.members.relay(&mut base.cx, to, topic, data),
 
             // The rest are findings of the systems (the handlers of items) about this host.
-            NodeInput::Observed { item, present } => items.on_observed(base, item, present),
-            NodeInput::Usable { item, trouble } => {
+            Input::Observed { item, present } => items.on_observed(base, item, present),
+            Input::Usable { item, trouble } => {
                 items.fitness.on_link_report(base, &mut items.table, item, trouble)
             }
-            NodeInput::Declares(systems) => {
+            Input::Declares(systems) => {
                 items.fitness.on_program_systems(base, &mut items.table, &items.assignment, systems);
                 replica.end_participation(base);
             }
-            NodeInput::Serves { system, fault } => {
+            Input::Serves { system, fault } => {
                 items.fitness.on_system_report(base, &mut items.table, system, fault)
             }
-            NodeInput::Preflight { item, result } => {
+            Input::Preflight { item, result } => {
                 items.fitness.on_preflight(base, &mut items.table, item, result)
             }
-            NodeInput::Preparing { item, runs } => match base.cx.find_item(item) {
+            Input::Preparing { item, runs } => match base.cx.find_item(item) {
                 Some(at) if runs => items.fitness.begin_notify_wait(base, &mut items.table, at),
                 Some(at) => items.fitness.end_notify_wait(&mut items.table, at),
                 None => {}
             },
-            NodeInput::Probing { item } => items.on_probing(base, item),
-            NodeInput::CommandFailed { item, why } => {
+            Input::Probing { item } => items.on_probing(base, item),
+            Input::CommandFailed { item, why } => {
                 if let Some(at) = base.cx.find_item(item) {
                     items.on_command_failed(base, at, why, now);
                 }
             }
-            NodeInput::Resigned { item } => {
+            Input::Resigned { item } => {
                 if let Some(at) = base.cx.find_item(item) {
                     items.on_resigned(at);
                 }
             }
-            NodeInput::Quiet { item, on } => items.host.on_no_arp_link(base, item, on),
-            NodeInput::SameMac { item, with } => items.on_same_mac(base, item, with),
-            NodeInput::HostHas { item, found } => items.on_host_item(base, item, found),
-            NodeInput::Conflict { item, with, give_up } => items.on_conflict(base, item, with, give_up),
-            NodeInput::Confirmed { item, by, answered } => items.on_confirmed_by(base, item, by, answered),
-            NodeInput::OwnAddress { present } => items.on_own_address(base, present),
-            NodeInput::Host(_) => unreachable!("it was handled above"),
+            Input::Quiet { item, on } => items.host.on_no_arp_link(base, item, on),
+            Input::SameMac { item, with } => items.on_same_mac(base, item, with),
+            Input::HostHas { item, found } => items.on_host_item(base, item, found),
+            Input::Conflict { item, with, give_up } => items.on_conflict(base, item, with, give_up),
+            Input::Confirmed { item, by, answered } => items.on_confirmed_by(base, item, by, answered),
+            Input::OwnAddress { present } => items.on_own_address(base, present),
+            Input::Host(_) => unreachable!("it was handled above"),
         }
 
         self.items.apply_pending_changes(&mut self.base);

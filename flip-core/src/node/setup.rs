@@ -19,7 +19,6 @@ use crate::config::scripts::ScriptRules;
 use crate::config::{Config, Model};
 #[cfg(doc)]
 use crate::interface::StateWrite;
-use crate::node::Node;
 use crate::node::channel::ctx::Ctx;
 use crate::node::discovery::Discovery;
 use crate::node::gossip::Gossip;
@@ -32,6 +31,7 @@ use crate::node::membership::seeds::SeedDiscovery;
 use crate::node::parts::NodeParts;
 use crate::node::replica::ReplicaManager;
 use crate::node::voters::VoterAgreement;
+use crate::node::{Node, Start};
 use crate::rules::lease::definitions::DefinitionHistory;
 use crate::rules::swim::Swim;
 use crate::wire::seal::PacketSealer;
@@ -221,22 +221,23 @@ impl Node {
         Self { parts }
     }
 
+    /// Returns a node without a catalog, on a host where nothing is left of an earlier generation.
+    ///
+    /// # Panics
+    /// If `start.generation` is zero, which is reserved for "never seen".
+    #[must_use]
+    pub fn new(config: Arc<Config>, start: Start, now: Time) -> Self {
+        let Start { generation, seed, keys } = start;
+        let config = Arc::new(Model::from(&*config));
+        Self { parts: NodeParts::new(config, generation, seed, keys, Scale::default(), now) }
+    }
+
     /// Returns a node that is not going to run. It knows no peer and holds nothing, which is enough
     /// for a status, or to try a command.
     #[doc(hidden)]
     #[must_use]
     pub fn detached(config: Arc<Config>, now: Time) -> Self {
-        let (generation, seed, stored_keys) = (1, [0; 32], None);
-        Self {
-            parts: NodeParts::new(
-                Arc::new(Model::from(&*config)),
-                generation,
-                seed,
-                stored_keys,
-                Scale::default(),
-                now,
-            ),
-        }
+        Self::new(config, Start { generation: 1, seed: [0; 32], keys: None }, now)
     }
 }
 

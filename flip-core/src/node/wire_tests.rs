@@ -17,7 +17,7 @@ use crate::base::event::{Event, Refusal};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::{ClusterKey, Config, default_key};
-use crate::interface::{NodeInput, StopReason};
+use crate::interface::{Input, StopReason};
 use crate::io::Command;
 use crate::node::Node;
 use crate::report::status::PROBLEMS_FACT;
@@ -162,7 +162,7 @@ fn a_start_costs_one_round_trip_more() {
     let mut lan = lan_of("abc");
     lan.run(Duration::from_millis(5));
     lan.restore_as(0, 99);
-    lan.handle(0, NodeInput::Timeout);
+    lan.handle(0, Input::Timeout);
     let mut hops = 0;
     while lan[0].view().get(1).life != Liveness::Up {
         lan.hop();
@@ -230,12 +230,12 @@ fn a_flood_spends_its_own_budget() {
         let mut forged = real.data.clone();
         rng.fill(&mut forged[HEADER_LEN..]);
         let from = if n % 2 == 0 { b } else { stranger };
-        lan.handle(0, NodeInput::Datagram { from, data: &forged });
+        lan.handle(0, Input::Datagram { from, data: &forged });
     }
     assert_eq!(lan.count(0, Refusal::Seal), 2 * u64::from(limits::DECRYPT_BURST));
     assert_eq!(lan.count(0, Refusal::Budget), 50_000 - 2 * u64::from(limits::DECRYPT_BURST));
     let datagrams = lan.tap.in_flight.len();
-    lan.handle(0, NodeInput::Timeout);
+    lan.handle(0, Input::Timeout);
     lan.run(3 * SECOND);
     assert!(datagrams == 0 && lan[0].view().all_up());
     let events = lan.events.iter().filter(|(n, event)| *n == 0 && matches!(event, Event::Refused { .. }));
@@ -262,7 +262,7 @@ fn a_listener_spends_nobodys_budget() {
     assert_eq!(lan.count(1, Refusal::Budget), 0);
     let before = lan[1].parts.base.members.last_heard(0);
     lan.now += MILLI;
-    lan.handle(0, NodeInput::Command { request: 5, command: Command::Drain { server: "c".to_owned() } });
+    lan.handle(0, Input::Command { request: 5, command: Command::Drain { server: "c".to_owned() } });
     lan.hop();
     assert!(lan[1].parts.base.members.last_heard(0) > before);
 }
@@ -276,7 +276,7 @@ fn a_new_key_in_the_file_cuts_nobody_off() {
         assert!(lan.machines[n].disk.keys.is_some(), "it is known which key the config had");
         lan.hosts[n].config = Some(config);
         lan.restore(n);
-        lan.handle(n, NodeInput::Timeout);
+        lan.handle(n, Input::Timeout);
         lan.run(3 * SECOND);
         assert!(lan.all_up(), "{n}");
     }
@@ -307,7 +307,7 @@ fn a_server_may_restart_at_another_address() {
     lan.now += MILLI;
     lan.hosts[0].config = Some(config);
     lan.restore_as(0, 60);
-    lan.handle(0, NodeInput::Timeout);
+    lan.handle(0, Input::Timeout);
     lan.run(12 * SECOND);
     assert!(lan.stops.is_empty() && (0..3).all(|n| lan.duplicates(n) == 0), "{:?}", lan.events);
     for node in lan.nodes() {
@@ -352,7 +352,7 @@ fn the_address_that_datagrams_were_sealed_for_is_found() {
     };
     for random in 0..100 {
         let data = seals.seal(SocketAddr::new(here.ip(), 40_000), WIRE_VERSION, 0, &[0; 40], random);
-        lan.handle(0, NodeInput::Datagram { from: b, data: &data });
+        lan.handle(0, Input::Datagram { from: b, data: &data });
     }
     let hints = lan.hints(0);
     let named = format!("were sent to port 40000 but arrived on port {}", here.port());
@@ -402,7 +402,7 @@ fn a_second_daemon_gives_way() {
     config.servers[0].addr = elsewhere;
     let second = lan.add_host(config);
     lan.restore_as(second, 4);
-    lan.handle(second, NodeInput::Timeout);
+    lan.handle(second, Input::Timeout);
     lan.run(SECOND);
     assert_eq!(lan.stops, [(second, StopReason::Duplicate(lan.addr(0)))]);
     assert!(
@@ -436,7 +436,7 @@ fn a_copy_is_no_second_daemon() {
     let old: Vec<_> =
         lan.tap.record.iter().filter(|packet| packet.from == own && packet.is_datagram()).cloned().collect();
     lan.restore_as(0, 50);
-    lan.handle(0, NodeInput::Timeout);
+    lan.handle(0, Input::Timeout);
     let copies = |lan: &mut TestCluster, packets: &[Packet]| {
         for packet in packets.iter().filter(|packet| packet.from == own && packet.is_datagram()) {
             lan.tap.in_flight.push_front(Packet { from: copier, ..packet.clone() });
@@ -471,7 +471,7 @@ fn two_that_share_an_address_are_told_apart() {
     lan.freeze(0);
     let second = lan.add_host(testing::config("abc", "a"));
     lan.restore_as(second, 9);
-    lan.handle(second, NodeInput::Timeout);
+    lan.handle(second, Input::Timeout);
     lan.run(Duration::from_millis(20));
     assert_eq!(lan[1].view().get(0).generation, 9, "for all they know it was restarted");
     lan.freeze(second);
@@ -481,7 +481,7 @@ fn two_that_share_an_address_are_told_apart() {
     lan.tap.in_flight.clear();
     // Everything that the second daemon sends from here on is answered by a challenge, and its
     // proof by a report of the first one. Both daemons receive these answers.
-    lan.handle(3, NodeInput::Timeout);
+    lan.handle(3, Input::Timeout);
     for _ in 0..2 {
         for packet in std::mem::take(&mut lan.tap.in_flight) {
             if let Some(n) = (1..3).find(|n| lan.addr(*n) == packet.to) {
@@ -513,7 +513,7 @@ fn a_refused_stream_is_asked_again() {
     node.parts.base.gossip.request_state(&mut node.parts.base.cx, &node.parts.base.members, 1);
     lan.now += 10 * SECOND;
     // The node sends the request with the next input.
-    lan.handle(0, NodeInput::Unreachable { addr: addr("192.0.2.99:1") });
+    lan.handle(0, Input::Unreachable { addr: addr("192.0.2.99:1") });
     assert!(lan.tap.in_flight.iter().any(|packet| !packet.is_datagram()));
     lan.hop();
     assert!(lan.tap.in_flight.iter().all(Packet::is_datagram), "no answer but a challenge");
@@ -570,7 +570,7 @@ fn refusals_come_in_the_order_of_the_work() {
     let mut seen = BTreeMap::new();
     let mut send = |data: &[u8]| {
         let before = lan[0].parts.base.cx.channel.refused.counts();
-        lan.handle(0, NodeInput::Datagram { from: b, data });
+        lan.handle(0, Input::Datagram { from: b, data });
         let after = lan[0].parts.base.cx.channel.refused.counts();
         let why = after.into_iter().find(|(why, count)| before.get(why) != Some(count)).expect("refused").0;
         *seen.entry(why.clone()).or_insert(0) += 1;
@@ -608,7 +608,7 @@ fn a_rolling_upgrade_loses_nothing() {
         assert_eq!(versions(&lan), [0xF1].into(), "before {n} is upgraded");
         lan.restore_as(n, 40 + n as u64);
         lan[n].speak_next_version();
-        lan.handle(n, NodeInput::Timeout);
+        lan.handle(n, Input::Timeout);
         lan.run(3 * SECOND);
         assert!(lan.nodes().all(|node| node.has_quorum() && node.view().all_up()));
     }
@@ -619,7 +619,7 @@ fn a_rolling_upgrade_loses_nothing() {
     // After a downgrade, a server that speaks only the old version is understood, and all others
     // speak it again.
     lan.restore_as(1, 60);
-    lan.handle(1, NodeInput::Timeout);
+    lan.handle(1, Input::Timeout);
     lan.run(3 * SECOND);
     assert_eq!(versions(&lan), [0xF1].into());
     assert_eq!(lan.verdicts(), 0);
@@ -692,7 +692,7 @@ fn script_facts_of_an_earlier_generation_are_void() {
     lan.run(SECOND);
     assert!(lan[1].is_inactive(0));
     lan.restore_as(0, 9);
-    lan.handle(0, NodeInput::Timeout);
+    lan.handle(0, Input::Timeout);
     lan.run(5 * SECOND);
     for n in 0..3 {
         assert!(!lan[n].is_inactive(0), "at {n}");

@@ -32,7 +32,6 @@ use smallvec::{SmallVec, smallvec};
 
 use self::anti_affinity::AntiAffinity;
 use self::least_loaded::ServersByLoad;
-pub use crate::aliases::placement::*;
 use crate::base::id::ItemRef;
 use crate::base::member_stage::MemberStage;
 use crate::config::{Check, Config, ItemProperty, ItemStore, Model, ModelItem, SystemKind};

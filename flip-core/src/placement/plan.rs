@@ -26,7 +26,6 @@ pub use self::what_if::WhatIf;
 use self::what_if::apply_what_if;
 use super::eligible::SystemRules;
 use super::{Holders, Homes};
-pub use crate::aliases::placement_plan::*;
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::config::{Config, IsolationPolicy, Model, ModelItem};

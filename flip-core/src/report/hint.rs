@@ -11,7 +11,6 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-pub use crate::aliases::report_hint::*;
 use crate::base::time::{format_duration, millis};
 use crate::catalog::Edit;
 use crate::io::Command;

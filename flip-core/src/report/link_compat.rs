@@ -73,7 +73,7 @@ mod tests {
     use super::LinkCompatState::{Activated, Booting, Failing, Standby};
     use super::*;
     use crate::config::{Config, IsolationPolicy};
-    use crate::interface::NodeInput;
+    use crate::interface::Input;
     use crate::io::Command;
     use crate::testing::cluster::{CheckAnswer, ITEM, MS, TestCluster};
 
@@ -105,7 +105,7 @@ mod tests {
             cluster.run(MS(2000));
             cluster.cut_off(&[server]);
             cluster.restore(server);
-            cluster.feed(server, NodeInput::Timeout);
+            cluster.feed(server, Input::Timeout);
             cluster.run(MS(60));
         } else {
             if state == Failing {

@@ -21,7 +21,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::aliases::report_record::*;
 use crate::base::event::{Event, ItemState};
 use crate::base::id::{CheckRef, ItemRef};
 use crate::config::Config;

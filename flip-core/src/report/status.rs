@@ -6,7 +6,6 @@
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::aliases::report_status::*;
 use crate::base::event::ItemState;
 use crate::config::ClusterFreeze;
 

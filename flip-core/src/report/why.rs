@@ -7,7 +7,6 @@
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::aliases::report_why::*;
 use crate::base::event::ItemState;
 use crate::report::status::{CheckStatus, FailureStatus, HolderStatus};
 

@@ -16,7 +16,7 @@ use crate::base::id::{ItemId, ItemRef};
 use crate::base::quorum;
 use crate::base::time::Time;
 use crate::config::Config;
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::node::Node;
 use crate::rules::lease::quarantine_duration;
 
@@ -314,7 +314,7 @@ impl SimWorld {
         let local = host.clock.local(now);
         let Some(node) = host.node.as_mut() else { return };
         self.checker.budget = None;
-        node.handle_input(NodeInput::Config(std::sync::Arc::new(config.into())), local);
+        node.handle(Input::Config(std::sync::Arc::new(config.into())), local);
     }
 
     /// Notes that a daemon has started with the newest config from its file.

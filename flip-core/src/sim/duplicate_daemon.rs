@@ -16,7 +16,7 @@ use crate::base::event::Event;
 use crate::base::limits::DUPLICATE_ID_WINDOW;
 use crate::base::time::Time;
 use crate::config::{Config, ResolvedHosts};
-use crate::interface::{Effect, NodeInput, NodeOutput, StateWrite, StopReason};
+use crate::interface::{Effect, Input, Output, StateWrite, StopReason};
 use crate::io::HookAction;
 use crate::lifecycle::{Server, StoredMembership, StoredNodeState};
 use crate::node::Node;
@@ -122,7 +122,7 @@ impl SimWorld {
             heard,
         });
         self.queue.push(self.now + REFUSAL_TIMEOUT, WorldEvent::JudgeSecond(number));
-        self.feed_second(number, NodeInput::Timeout);
+        self.feed_second(number, Input::Timeout);
     }
 
     /// Returns the setup of a daemon that has the config file of `server`, but another address.
@@ -172,7 +172,7 @@ impl SimWorld {
 
     pub(super) fn arrive_at_second(&mut self, from: usize, to: usize, data: &[u8]) {
         let from = self.addr_of(from);
-        self.feed_second(to - self.hosts.len(), NodeInput::Datagram { from, data });
+        self.feed_second(to - self.hosts.len(), Input::Datagram { from, data });
     }
 
     /// Notes that a host has received from a second daemon. An attacker does not count as one.
@@ -215,11 +215,11 @@ impl SimWorld {
     pub(super) fn wake_second(&mut self, number: usize) {
         // If its clock has slowed down meanwhile, nothing is due yet, and it sets its timer again.
         if self.seconds[number].wakes_at == self.now {
-            self.feed_second(number, NodeInput::Timeout);
+            self.feed_second(number, Input::Timeout);
         }
     }
 
-    fn feed_second(&mut self, number: usize, input: NodeInput<'_>) {
+    fn feed_second(&mut self, number: usize, input: Input<'_>) {
         let SimDuplicateDaemon { host, server, since, .. } = self.seconds[number];
         let here = &self.hosts[host];
         let gone = !here.powered || here.asleep.is_some() || self.hosts[server].node.is_none();
@@ -230,8 +230,8 @@ impl SimWorld {
         }
         let local = here.clock.local(self.now);
         let Some(node) = self.seconds[number].node.as_mut() else { return };
-        node.handle_input(input, local);
-        while let Some(output) = self.seconds[number].node.as_mut().and_then(|node| node.next_output()) {
+        node.handle(input, local);
+        while let Some(output) = self.seconds[number].node.as_mut().and_then(|node| node.poll_output()) {
             self.carry_out_of_second(number, output);
         }
         let due = self.seconds[number].node.as_ref().and_then(|node| node.poll_timeout());
@@ -242,27 +242,27 @@ impl SimWorld {
         }
     }
 
-    fn carry_out_of_second(&mut self, number: usize, output: NodeOutput) {
+    fn carry_out_of_second(&mut self, number: usize, output: Output) {
         let server = self.seconds[number].server;
         match output {
-            NodeOutput::Datagram { to, data } => {
+            Output::Datagram { to, data } => {
                 self.trace.bytes(&data);
                 if let Some(to) = self.by_addr.get(&to).copied() {
                     self.transmit(self.hosts.len() + number, to, data);
                 }
             }
-            NodeOutput::Effect(Effect::Hook(call)) if call.action == HookAction::Alive => {
+            Output::Hook(call) if call.action == HookAction::Alive => {
                 (0..self.hosts.len()).for_each(|host| self.note_acceptance(host, number));
                 // If no server is in reach, nobody can tell it of the first one.
                 if self.is_told(number) {
                     self.broken("A4", format!("a second daemon takes {:?} as n{server}", call.item));
                 }
             }
-            NodeOutput::Effect(Effect::Event(event @ Event::DuplicateId { .. })) => {
+            Output::Effect(Effect::Event(event @ Event::DuplicateId { .. })) => {
                 self.note(None, || format!("the second daemon of n{server}: {event:?}"));
                 self.seconds[number].reported = true;
             }
-            NodeOutput::Stopped(StopReason::Duplicate(other)) => {
+            Output::Stopped(StopReason::Duplicate(other)) => {
                 self.note(None, || format!("the second daemon of n{server} is refused: {other} has its id"));
                 let (named, first) = (other, self.hosts[server].addr);
                 // Another second daemon may have been found in the place of the first one (X8).
@@ -275,21 +275,21 @@ impl SimWorld {
                 super::reached!("second daemon: refused");
                 self.seconds[number].node = None;
             }
-            NodeOutput::Store(StateWrite::VoterState(_)) => {
-                self.feed_second(number, NodeInput::VoterStateStored { succeeded: true });
+            Output::Store(StateWrite::VoterState(_)) => {
+                self.feed_second(number, Input::VoterStateStored { succeeded: true });
             }
-            NodeOutput::Store(StateWrite::Catalog { id, bytes, whole }) => {
+            Output::Store(StateWrite::Catalog { id, bytes, whole }) => {
                 self.note_records_of_second(server, &bytes, whole);
-                self.feed_second(number, NodeInput::CatalogStored { id, result: Ok(()) });
+                self.feed_second(number, Input::CatalogStored { id, result: Ok(()) });
             }
             // It never starts again. Its streams and its witness do not matter, and it holds
             // nothing to refresh.
-            NodeOutput::Stream { .. }
-            | NodeOutput::Poll { .. }
-            | NodeOutput::StreamReply { .. }
-            | NodeOutput::Lookup { .. }
-            | NodeOutput::Alert(_)
-            | NodeOutput::Store(
+            Output::Stream { .. }
+            | Output::Poll { .. }
+            | Output::StreamReply { .. }
+            | Output::Lookup { .. }
+            | Output::Alert(_)
+            | Output::Store(
                 StateWrite::Generation(_)
                 | StateWrite::LongestLease(_)
                 | StateWrite::Keys(_)
@@ -299,10 +299,10 @@ impl SimWorld {
                 | StateWrite::Definitions(_)
                 | StateWrite::LoadedFile(_),
             )
-            | NodeOutput::Effect(
+            | Output::Hook(_)
+            | Output::Effect(
                 Effect::Config(_)
                 | Effect::Event(_)
-                | Effect::Hook(_)
                 | Effect::Post(_)
                 | Effect::Cancel { .. }
                 | Effect::Refresh(_)
@@ -316,8 +316,8 @@ impl SimWorld {
                 | Effect::Message { .. }
                 | Effect::Query { .. },
             )
-            | NodeOutput::Response { .. }
-            | NodeOutput::Stopped(StopReason::Left | StopReason::Removed) => {}
+            | Output::Response { .. }
+            | Output::Stopped(StopReason::Left | StopReason::Removed) => {}
         }
     }
 

@@ -14,7 +14,7 @@ use crate::base::event::{ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::config::{IsolationPolicy, SystemKind};
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::io::{HookCall, Neighbour};
 
 /// How long an ARP probe takes.
@@ -65,7 +65,7 @@ impl SimWorld {
             mac: [2, 0, 0, 0, 0, u8::try_from(server % 256).unwrap_or_default()],
         };
         let answered = holder.map(neighbour);
-        self.feed(index, NodeInput::Probed { item: at, answered });
+        self.feed(index, Input::Probed { item: at, answered });
     }
 
     /// K6: an item is not taken over from a host that answers for it, unless `arp_witness` has

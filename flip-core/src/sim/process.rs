@@ -14,7 +14,7 @@ use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::catalog::InvalidCatalog;
 use crate::config::Config;
-use crate::interface::{Effect, FailureKind, NodeInput, NodeOutput, StateWrite, StopReason};
+use crate::interface::{Effect, FailureKind, Input, Output, StateWrite, StopReason};
 use crate::io::{CheckFault, StreamFault};
 use crate::lifecycle::{NodeRun, Server, StoredNodeState};
 use crate::node::setup::{HostSetup, NodeSetup, Protocol};
@@ -328,18 +328,18 @@ impl SimWorld {
                 self.step(index, doing);
                 continue;
             }
-            let output = host.node.as_mut().and_then(|node| node.next_output());
+            let output = host.node.as_mut().and_then(|node| node.poll_output());
             if let Some(output) = output {
                 self.carry_out(index, output);
                 continue;
             }
             let host = &mut self.hosts[index];
             if let Some((id, gone)) = host.refreshed.pop_front() {
-                self.feed(index, NodeInput::Refreshed { id, gone });
+                self.feed(index, Input::Refreshed { id, gone });
                 continue;
             }
             if let Some(by) = host.slept.take() {
-                self.feed(index, NodeInput::Suspended { by });
+                self.feed(index, Input::Suspended { by });
                 continue;
             }
             if let Some((_, asker, run_id)) = self.unanswered.take_if(|(to, ..)| *to == index) {
@@ -364,10 +364,10 @@ impl SimWorld {
 
     fn take(&mut self, index: usize, mail: QueuedInput) {
         match mail {
-            QueuedInput::Tick => self.feed(index, NodeInput::Timeout),
+            QueuedInput::Tick => self.feed(index, Input::Timeout),
             QueuedInput::LookedUp { name, result } => self.looked_up(index, name, result),
             QueuedInput::Datagram { from, data, kind } => self.take_datagram(index, from, &data, kind),
-            QueuedInput::Unreachable { addr } => self.feed(index, NodeInput::Unreachable { addr }),
+            QueuedInput::Unreachable { addr } => self.feed(index, Input::Unreachable { addr }),
             QueuedInput::Request { from, from_run_id, data } => {
                 // Where no datagram passes, they come by stream.
                 let passes =
@@ -378,52 +378,47 @@ impl SimWorld {
                 self.connection.0 += 1;
                 self.connection.1 = Some((from, from_run_id));
                 let conn = self.connection.0;
-                self.feed(index, NodeInput::StreamRequest { conn, data: &data });
+                self.feed(index, Input::StreamRequest { conn, data: &data });
                 self.unanswered = Some((index, from, from_run_id));
             }
             QueuedInput::Reply { from, data } => {
                 if !is_from_outside(&data) && !self.network.is_cut(from, index) {
                     self.heard(index, from);
                 }
-                self.feed(index, NodeInput::StreamReply { data: &data });
+                self.feed(index, Input::StreamReply { data: &data });
             }
             QueuedInput::StreamFailed { to, fault } => {
                 let to = self.addr_of(to);
-                self.feed(index, NodeInput::StreamFailed { to, fault });
+                self.feed(index, Input::StreamFailed { to, fault });
             }
             QueuedInput::HookCall(call) => self.begin_alive(index, call),
             QueuedInput::HookDone { item, id, result } => {
                 if self.hosts[index].hooks[item].is_some_and(|hook| hook.id == id) {
                     self.hosts[index].hooks[item] = None;
                     let result = result.map_err(str::to_owned);
-                    self.feed(index, NodeInput::HookDone { hook: id, result, delay: None });
+                    self.feed(index, Input::HookDone { hook: id, result });
                 }
             }
             QueuedInput::HookEnded { item, ended, id } => {
                 if self.hosts[index].hooks[item].is_some_and(|hook| hook.id == ended) {
                     self.hosts[index].hooks[item] = None;
-                    self.feed(
-                        index,
-                        NodeInput::HookDone { hook: id, result: Err("ended early".to_owned()), delay: None },
-                    );
+                    self.feed(index, Input::HookDone { hook: id, result: Err("ended early".to_owned()) });
                 }
             }
             QueuedInput::HookEnds { call, mode } => self.hook_ends(index, &call, mode),
-            QueuedInput::PostDone { id } => {
-                self.feed(index, NodeInput::HookDone { hook: id, result: Ok(()), delay: None })
-            }
+            QueuedInput::PostDone { id } => self.feed(index, Input::HookDone { hook: id, result: Ok(()) }),
             QueuedInput::Observed { item, present } => {
                 // The driver checks again before it reports.
                 if self.hosts[index].addresses[item].is_some() == present
                     && let Some(item) = self.place_at(index, item)
                 {
-                    self.feed(index, NodeInput::Observed { item, present });
+                    self.feed(index, Input::Observed { item, present });
                 }
             }
             QueuedInput::Usable { item, well } => {
                 let trouble = (!well).then(|| "no interface".to_owned());
                 if let Some(item) = self.place_at(index, item) {
-                    self.feed(index, NodeInput::Usable { item, trouble });
+                    self.feed(index, Input::Usable { item, trouble });
                 }
             }
             QueuedInput::HostHas { item, has } => {
@@ -433,39 +428,39 @@ impl SimWorld {
                 }
                 if let Some(item) = self.place_at(index, item) {
                     let found = has.then(|| "by itself".to_owned());
-                    self.feed(index, NodeInput::HostHas { item, found });
+                    self.feed(index, Input::HostHas { item, found });
                 }
             }
             // The hosts of this world have all that their items need.
             QueuedInput::HostInspected { id } => {
-                self.feed(index, NodeInput::HostInspected { id, findings: Default::default() })
+                self.feed(index, Input::HostInspected { id, findings: Default::default() })
             }
             QueuedInput::Monitored { id } => {
                 let item = self.things.iter().position(|thing| thing.id == id);
                 let present = item.map(|item| self.hosts[index].addresses[item].is_some());
-                self.feed(index, NodeInput::Monitored { item: id, present });
+                self.feed(index, Input::Monitored { item: id, present });
             }
-            QueuedInput::OwnAddress { present } => self.feed(index, NodeInput::OwnAddress { present }),
+            QueuedInput::OwnAddress { present } => self.feed(index, Input::OwnAddress { present }),
             QueuedInput::Looked { item } => self.finish_arp_probe(index, item),
-            QueuedInput::Witness { nonce } => self.feed(index, NodeInput::WitnessAnswered { nonce }),
+            QueuedInput::Witness { nonce } => self.feed(index, Input::WitnessAnswered { nonce }),
             QueuedInput::CheckDone { id, healthy } => {
                 self.check_result(index, id, healthy);
                 let result = if healthy { Ok(()) } else { Err(CheckFault::Failed("it is not well".into())) };
-                self.feed(index, NodeInput::Checked { id, result });
+                self.feed(index, Input::Checked { id, result });
             }
             QueuedInput::Command { asker, command } => {
                 self.given(asker);
-                self.feed(index, NodeInput::Command { request: asker, command });
+                self.feed(index, Input::Command { request: asker, command });
             }
             QueuedInput::Stored { id, result } => {
                 let result = result.map_err(str::to_owned);
-                self.feed(index, NodeInput::CatalogStored { id, result });
+                self.feed(index, Input::CatalogStored { id, result });
             }
             QueuedInput::VoterStateWritten { succeeded } => self.on_voter_state_written(index, succeeded),
             QueuedInput::Adopt { count } => self.adopt(index, count),
             QueuedInput::Leave => {
                 self.hosts[index].leaving = true;
-                self.feed(index, NodeInput::Leave);
+                self.feed(index, Input::Leave);
             }
         }
     }
@@ -493,14 +488,14 @@ impl SimWorld {
         let addr = self.addr_of(from);
         if from >= self.hosts.len() && kind == DatagramOrigin::Genuine {
             self.heard_second(index, from);
-            self.feed(index, NodeInput::Datagram { from: addr, data });
+            self.feed(index, Input::Datagram { from: addr, data });
             return;
         }
         if kind == DatagramOrigin::Genuine {
             self.heard(index, from);
             self.check_version(index, from, data);
             let run_ids = (self.hosts[from].run_id, self.hosts[index].run_id);
-            self.feed(index, NodeInput::Datagram { from: addr, data });
+            self.feed(index, Input::Datagram { from: addr, data });
             // A datagram that was refused, because its session was not proven yet, does not count
             // as seen: a copy of it is accepted as the first.
             if let Some(recorded) = self.recorded.get_mut(index)
@@ -519,11 +514,11 @@ impl SimWorld {
         let local = host.clock.local(self.now);
         let Some(node) = host.node.as_ref() else { return };
         if node.poll_timeout().is_some_and(|due| due <= local) {
-            self.feed(index, NodeInput::Datagram { from: addr, data });
+            self.feed(index, Input::Datagram { from: addr, data });
             return;
         }
         host.believes.get_or_insert_with(|| node.parts.fingerprint());
-        self.give(index, NodeInput::Datagram { from: addr, data });
+        self.give(index, Input::Datagram { from: addr, data });
         // Until the next input, no more bytes may leave than came in.
         self.checker.budget = Some((index, data.len()));
     }
@@ -538,29 +533,29 @@ impl SimWorld {
         }
     }
 
-    pub(super) fn feed(&mut self, index: usize, input: NodeInput<'_>) {
+    pub(super) fn feed(&mut self, index: usize, input: Input<'_>) {
         self.judge_attack(index);
         self.give(index, input);
     }
 
-    fn give(&mut self, index: usize, input: NodeInput<'_>) {
+    fn give(&mut self, index: usize, input: Input<'_>) {
         let now = self.now;
         let host = &mut self.hosts[index];
         let local = host.clock.local(now);
         let Some(node) = host.node.as_mut() else { return };
         self.checker.budget = None;
         host.fed = now;
-        node.handle_input(input, local);
+        node.handle(input, local);
         if !host.each.is_zero() {
             host.busy_until = now + host.each;
         }
     }
 
-    fn carry_out(&mut self, index: usize, output: NodeOutput) {
+    fn carry_out(&mut self, index: usize, output: Output) {
         self.trace.word(self.now.as_nanos());
         self.trace.word(index as u64);
         match output {
-            NodeOutput::Datagram { to, data } => {
+            Output::Datagram { to, data } => {
                 self.trace.bytes(&data);
                 if let Some(what) = self.checker.sent(index, data.len()) {
                     self.broken("P10", what);
@@ -570,7 +565,7 @@ impl SimWorld {
                     None => self.transmit_to_second(index, to, data),
                 }
             }
-            NodeOutput::Stream { to, data } | NodeOutput::Poll { to, data } => {
+            Output::Stream { to, data } | Output::Poll { to, data } => {
                 self.trace.bytes(&data);
                 let Some(to) = self.by_addr.get(&to).copied() else { return };
                 let there = &self.hosts[to];
@@ -584,7 +579,7 @@ impl SimWorld {
                     self.stream_fails(index, from_run_id, to, fault, refused);
                 }
             }
-            NodeOutput::StreamReply { conn, data } => {
+            Output::StreamReply { conn, data } => {
                 self.trace.bytes(&data);
                 self.unanswered = None;
                 if let (id, Some((asker, run_id))) = self.connection
@@ -596,24 +591,28 @@ impl SimWorld {
                     self.queue.push(at, WorldEvent::Mail { host: asker, run_id, mail });
                 }
             }
-            NodeOutput::Lookup { name } => self.look_up(index, name),
+            Output::Lookup { name } => self.look_up(index, name),
             // No judge of this world reads the log.
-            NodeOutput::Alert(_) => {}
-            NodeOutput::Store(write) => self.store(index, write),
-            NodeOutput::Effect(effect) => self.apply_effect(index, effect),
-            NodeOutput::Response { request, result } => {
+            Output::Alert(_) => {}
+            Output::Store(write) => self.store(index, write),
+            Output::Hook(call) => {
+                self.trace.debug(&call);
+                self.begin_hook(index, call);
+            }
+            Output::Effect(effect) => self.apply_effect(index, effect),
+            Output::Response { request, result } => {
                 self.note(Some(index), || format!("answers asker {request}: {result:?}"));
                 match result {
                     Err(failure) if failure.kind == FailureKind::Late => self.answered_late(index, request),
                     result => self.answered(index, request, &result),
                 }
             }
-            NodeOutput::Stopped(StopReason::Left | StopReason::Removed) => {
+            Output::Stopped(StopReason::Left | StopReason::Removed) => {
                 self.note(Some(index), || "has left".into());
                 self.ended(index);
                 self.hosts[index].left = true;
             }
-            NodeOutput::Stopped(StopReason::Duplicate(other)) => self.refuse_first(index, other),
+            Output::Stopped(StopReason::Duplicate(other)) => self.refuse_first(index, other),
         }
     }
 
@@ -665,10 +664,6 @@ impl SimWorld {
                 self.trace.debug(&event);
                 self.note(Some(index), || format!("{event:?}"));
                 self.event(index, &event);
-            }
-            Effect::Hook(call) => {
-                self.trace.debug(&call);
-                self.begin_hook(index, call);
             }
             Effect::Post(call) => {
                 self.trace.debug(&call);

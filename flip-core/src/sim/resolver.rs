@@ -11,7 +11,7 @@ use super::plan::SimCase;
 use super::world::SimWorld;
 use super::world_event::{QueuedInput, WorldEvent};
 use crate::config::{Config, ResolvedHosts};
-use crate::interface::NodeInput;
+use crate::interface::Input;
 
 /// The last answers that each host found.
 pub(super) struct SimResolver {
@@ -111,7 +111,7 @@ impl SimWorld {
         if let (Some(names), Ok(found)) = (&mut self.names, &result) {
             names.known[index].set(&name, found.clone());
         }
-        self.feed(index, NodeInput::LookedUp { name, result });
+        self.feed(index, Input::LookedUp { name, result });
     }
 }
 

@@ -17,7 +17,7 @@ use super::fleet::{CheckFailure, Fleet, Mode};
 use crate::base::id::CheckRef;
 use crate::catalog::Edit;
 use crate::config::ClusterFreeze;
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::io::Command;
 use crate::report::status::HealthLevel;
 
@@ -178,7 +178,7 @@ impl Week {
         self.fleet.note(None, || format!("{step:?}"));
         let (repair, delay) = match step {
             Step::Stop(at) => {
-                self.fleet.feed(at, NodeInput::Leave);
+                self.fleet.feed(at, Input::Leave);
                 (Some(Step::Boot { at, has_service: true }), GOSSIP_TIME)
             }
             Step::Crash(at) => {
@@ -232,7 +232,7 @@ impl Week {
 
     fn type_command(&mut self, command: Command) {
         if let Some(at) = self.fleet.running().choose(&mut self.fleet.rng) {
-            self.fleet.feed(*at, NodeInput::Command { request: 1, command });
+            self.fleet.feed(*at, Input::Command { request: 1, command });
         }
     }
 

@@ -5,7 +5,7 @@ use super::world_event::QueuedInput;
 use crate::base::quorum::majority;
 use crate::base::voter_set::Voter;
 use crate::config::{IsolationPolicy, SystemKind};
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::wire::stored::StoredVoterState;
 
 impl SimWorld {
@@ -53,7 +53,7 @@ impl SimWorld {
         self.checker.budget = None;
         let host = &mut self.hosts[index];
         if let Some(node) = &mut host.node {
-            node.handle_input(NodeInput::VoterStateStored { succeeded }, host.clock.local(self.now));
+            node.handle(Input::VoterStateStored { succeeded }, host.clock.local(self.now));
         }
     }
 }

@@ -16,7 +16,6 @@ use super::seal::{
     HEADER_LEN, HEADER_MAC_RANGE, HeaderMac, OVERHEAD, PacketHeader, VERSION_BASE, WIRE_VERSION,
     associated_data,
 };
-pub use crate::aliases::wire_filter::*;
 use crate::base::event::Refusal;
 use crate::base::id::ShortId;
 use crate::base::limits;

@@ -21,7 +21,6 @@ use bincode::{Decode, Encode};
 use super::message::CatalogExchange;
 use super::ring::key_id;
 use super::seal::{Cipher, HEADER_LEN, TAG_LEN, cluster_tag};
-pub use crate::aliases::wire_join::*;
 use crate::base::codec;
 use crate::base::limits;
 use crate::config::ClusterKey;

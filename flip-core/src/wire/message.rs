@@ -13,7 +13,6 @@ use bincode::{Decode, Encode};
 use super::fragments::{Fragment, FragmentRequest};
 use super::inquiry::LONG_INQUIRY_KIND;
 use super::ring::RingStamp;
-pub use crate::aliases::wire_message::*;
 use crate::base::codec::{self, DecodeError};
 use crate::base::event::ItemState;
 use crate::base::limits;

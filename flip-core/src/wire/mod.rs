@@ -22,5 +22,3 @@ pub mod ring;
 pub mod seal;
 pub(crate) mod stored;
 pub(crate) mod voters;
-
-pub use crate::aliases::wire::*;

@@ -4,8 +4,6 @@
 //! The caller asks `is_new` before it decrypts a packet, and calls `mark` only afterwards, so that
 //! a forged packet cannot move the window.
 
-pub use crate::aliases::wire_replay::*;
-
 const WINDOW_WORDS: usize = 16;
 const WINDOW_BITS: u64 = WINDOW_WORDS as u64 * 64;
 

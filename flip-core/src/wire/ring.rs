@@ -5,7 +5,6 @@ use std::fmt;
 
 use bincode::{Decode, Encode};
 
-pub use crate::aliases::wire_ring::*;
 use crate::base::hash::finalize_u64;
 use crate::base::limits::MAX_RING_KEYS;
 use crate::config::ClusterKey;

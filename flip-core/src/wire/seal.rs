@@ -39,7 +39,6 @@ use chacha20poly1305::{Tag, XNonce};
 
 use super::filter::{HeaderFilter, HeaderKey};
 use super::ring::{KeyRing, key_id};
-pub use crate::aliases::wire_seal::*;
 use crate::base::event::Refusal;
 use crate::config::Config;
 use crate::config::index_map::IndexMap;

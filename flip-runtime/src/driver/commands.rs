@@ -6,8 +6,9 @@
 use std::fmt;
 
 use flip_core::Command;
+use flip_core::Input;
 use flip_core::catalog::MergeScope;
-use flip_core::internal::{ChangeOptions, CommandFailure, FailureKind, NodeInput};
+use flip_core::internal::{ChangeOptions, CommandFailure, FailureKind};
 use tokio::sync::oneshot;
 
 use super::{Driver, EffectHandler};
@@ -22,7 +23,7 @@ impl Driver {
         reply: oneshot::Sender<Result<String, E>>,
     ) {
         let request = self.register_requester(reply);
-        self.deliver(app, NodeInput::Command { request, command });
+        self.deliver(app, Input::Command { request, command });
     }
 
     /// Like [`Driver::submit`], for a command with edits or a config file.
@@ -35,7 +36,7 @@ impl Driver {
         reply: oneshot::Sender<Result<String, E>>,
     ) {
         let request = self.register_requester(reply);
-        self.deliver(app, NodeInput::Change { request, command, options });
+        self.deliver(app, Input::Change { request, command, options });
     }
 
     /// Like [`Driver::submit`], for an operator's command for one item.
@@ -48,7 +49,7 @@ impl Driver {
         reply: oneshot::Sender<Result<String, CommandFailure>>,
     ) {
         let request = self.register_requester(reply);
-        self.deliver(app, NodeInput::ItemCommand { request, item, action });
+        self.deliver(app, Input::ItemCommand { request, item, action });
     }
 
     /// Like [`Driver::submit`], for a command that carries a config file. The running config is
@@ -68,7 +69,7 @@ impl Driver {
         reply: oneshot::Sender<Result<String, CommandFailure>>,
     ) {
         let request = self.register_requester(reply);
-        self.deliver(app, NodeInput::ForceQuorum { request });
+        self.deliver(app, Input::ForceQuorum { request });
     }
 
     /// Returns the id under which the node answers a caller.

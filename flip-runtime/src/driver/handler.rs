@@ -1,11 +1,11 @@
 //! The work that the `Driver` leaves to the user of a node. The driver serves the network and the
-//! state dir itself. Any other output of the node, such as a hook to run or an event to log, is an
-//! *effect*.
+//! state dir itself. That leaves the hooks, and the *effects*, such as an event to log.
 
 use std::time::Duration;
 
-use flip_core::internal::{Effect, NodeInput, StateWrite};
-use flip_core::{Node, Time};
+use flip_core::Input;
+use flip_core::internal::{Effect, StateWrite};
+use flip_core::{HookCall, Node, Time};
 
 use super::Driver;
 use crate::state::StoreCallback;
@@ -22,9 +22,12 @@ pub trait EffectHandler: Send {
     /// Handles an event, usually with [`Driver::deliver`].
     fn handle_wakeup(&mut self, driver: &mut Driver, wakeup: Self::Wakeup);
 
+    /// Starts a hook. Returns its result as [`Self::handle_effect`] does.
+    fn start_hook(&mut self, node: &Node, call: HookCall) -> Option<Input<'static>>;
+
     /// Carries out an effect. If its result is known at once, returns that as an input, which the
     /// node gets before any other.
-    fn handle_effect(&mut self, node: &Node, effect: Effect) -> Option<NodeInput<'static>>;
+    fn handle_effect(&mut self, node: &Node, effect: Effect) -> Option<Input<'static>>;
 
     /// Stores the state of a node that has no state dir. The node waits for `done` only after a
     /// write of the catalog or of the voter's state.

@@ -2,9 +2,8 @@
 //! messages that come over TCP. The event loop calls this once in each turn. A turn takes only a
 //! limited amount, so that a flood does not delay the node's timers.
 
+use flip_core::Input;
 use std::time::Duration;
-
-use flip_core::internal::NodeInput;
 
 use super::{Driver, EffectHandler};
 use crate::net::stream::StreamEvent;
@@ -32,9 +31,9 @@ impl Driver {
         for _ in 0..MAX_DATAGRAMS_PER_TURN {
             match self.sockets.try_recv(buffer) {
                 Some(UdpEvent::Datagram { from, len }) => {
-                    self.deliver(app, NodeInput::Datagram { from, data: &buffer[..len] });
+                    self.deliver(app, Input::Datagram { from, data: &buffer[..len] });
                 }
-                Some(UdpEvent::Unreachable { addr }) => self.deliver(app, NodeInput::Unreachable { addr }),
+                Some(UdpEvent::Unreachable { addr }) => self.deliver(app, Input::Unreachable { addr }),
                 None => return false,
             }
 
@@ -68,12 +67,12 @@ impl Driver {
                 self.last_id += 1;
                 // If the node outputs a `StreamReply` during `deliver`, the driver sends it here.
                 self.stream_reply = Some(reply);
-                self.deliver(app, NodeInput::StreamRequest { conn: self.last_id, data: &data });
+                self.deliver(app, Input::StreamRequest { conn: self.last_id, data: &data });
                 // The node answers at once or never. Without an answer the connection is closed.
                 self.stream_reply = None;
             }
-            StreamEvent::Reply(data) => self.deliver(app, NodeInput::StreamReply { data: &data }),
-            StreamEvent::Failed { to, fault } => self.deliver(app, NodeInput::StreamFailed { to, fault }),
+            StreamEvent::Reply(data) => self.deliver(app, Input::StreamReply { data: &data }),
+            StreamEvent::Failed { to, fault } => self.deliver(app, Input::StreamFailed { to, fault }),
         }
     }
 }

@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use flip_core::Input;
 use flip_core::id::ItemRef;
-use flip_core::internal::NodeInput;
 use flip_core::internal::limits::HANDOVER_TIMEOUT;
 use flip_core::{HookAction, HookCall, Time};
 
@@ -34,7 +34,7 @@ impl Driver {
             releasing: BTreeSet::new(),
             release_deadline: Time::ZERO,
         });
-        self.deliver(app, NodeInput::Leave);
+        self.deliver(app, Input::Leave);
     }
 
     /// Returns the deadline for leaving; `None` if the node was not asked to leave.

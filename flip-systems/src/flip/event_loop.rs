@@ -24,9 +24,11 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flip_core::HookCall;
+use flip_core::Input;
 use flip_core::config::Config;
 use flip_core::id::{ItemId, ItemRef};
-use flip_core::internal::{Effect, HostFindings, HostState, Model, NodeInput, ResourceCopy, StateWrite};
+use flip_core::internal::{Effect, HostFindings, HostState, Model, ResourceCopy, StateWrite};
 use flip_core::record::MoveCauses;
 use flip_core::status::Status;
 use flip_core::{CheckFault, Neighbour, Node, Time};
@@ -309,12 +311,10 @@ impl EffectHandler for EventLoop {
                 driver.begin_leave(self);
             }
             Wakeup::HookDone(completion) => self.handle_hook_results(driver, completion),
-            Wakeup::CheckDone { id, result } => driver.deliver(self, NodeInput::Checked { id, result }),
-            Wakeup::Observed { id, present } => {
-                driver.deliver(self, NodeInput::Monitored { item: id, present })
-            }
+            Wakeup::CheckDone { id, result } => driver.deliver(self, Input::Checked { id, result }),
+            Wakeup::Observed { id, present } => driver.deliver(self, Input::Monitored { item: id, present }),
             Wakeup::ResourcesProbed { id, copies } => {
-                driver.deliver(self, NodeInput::ResourcesProbed { item: id, copies })
+                driver.deliver(self, Input::ResourcesProbed { item: id, copies })
             }
             Wakeup::UnitExited(item) => {
                 if let Some(item) = self.systems.locate(item) {
@@ -323,11 +323,11 @@ impl EffectHandler for EventLoop {
             }
             Wakeup::ServiceSeen(look) => self.on_service_seen(driver, look),
             Wakeup::HostInspected { id, findings } => {
-                driver.deliver(self, NodeInput::HostInspected { id, findings })
+                driver.deliver(self, Input::HostInspected { id, findings })
             }
             Wakeup::Drift { item, present } => {
                 if let Some(item) = self.systems.locate(item) {
-                    driver.deliver(self, NodeInput::Observed { item, present });
+                    driver.deliver(self, Input::Observed { item, present });
                 }
             }
             Wakeup::Report { item, report } => {
@@ -337,31 +337,35 @@ impl EffectHandler for EventLoop {
             }
             Wakeup::Preflight { item, result } => {
                 if let Some(item) = self.systems.locate(item) {
-                    driver.deliver(self, NodeInput::Preflight { item, result });
+                    driver.deliver(self, Input::Preflight { item, result });
                 }
             }
             Wakeup::Preparing(PreparationUpdate { item, is_preparing }) => {
-                driver.deliver(self, NodeInput::Preparing { item, runs: is_preparing });
+                driver.deliver(self, Input::Preparing { item, runs: is_preparing });
             }
             Wakeup::Probing(item) => {
                 if let Some(item) = self.systems.locate(item) {
-                    driver.deliver(self, NodeInput::Probing { item });
+                    driver.deliver(self, Input::Probing { item });
                 }
             }
             Wakeup::Bus(output) => self.forward_bus_output(driver, output),
-            Wakeup::WitnessReply(Ok(nonce)) => driver.deliver(self, NodeInput::WitnessAnswered { nonce }),
+            Wakeup::WitnessReply(Ok(nonce)) => driver.deliver(self, Input::WitnessAnswered { nonce }),
             Wakeup::WitnessReply(Err(error)) => {
                 self.witness_error = Some(error);
                 driver.abort();
             }
-            Wakeup::OwnAddress { present } => driver.deliver(self, NodeInput::OwnAddress { present }),
+            Wakeup::OwnAddress { present } => driver.deliver(self, Input::OwnAddress { present }),
             Wakeup::Request(request) => request(self, driver),
         }
     }
 
-    fn handle_effect(&mut self, node: &Node, effect: Effect) -> Option<NodeInput<'static>> {
+    fn start_hook(&mut self, node: &Node, call: HookCall) -> Option<Input<'static>> {
+        self.run_hook(node, call);
+        None
+    }
+
+    fn handle_effect(&mut self, node: &Node, effect: Effect) -> Option<Input<'static>> {
         match effect {
-            Effect::Hook(call) => self.start_hook(node, call),
             Effect::StopAnnouncing { item } => self.systems.stop_announcing(item),
             Effect::Probe { item } => self.systems.probe(item),
             Effect::Post(call) => self.start_post_hook(call),
@@ -371,7 +375,7 @@ impl EffectHandler for EventLoop {
             Effect::Check(call) => self.run_check(call),
             Effect::ProbeResources { id, item } => self.probe_resources(id, item),
             Effect::Refresh(call) => {
-                return Some(NodeInput::Refreshed { id: call.id, gone: self.systems.refresh(&call) });
+                return Some(Input::Refreshed { id: call.id, gone: self.systems.refresh(&call) });
             }
             Effect::PingWitness { nonce } => {
                 if let Some(witness) = &self.witness {
@@ -460,10 +464,10 @@ impl EventLoop {
         }
 
         for (item, problem) in self.commands.take_problem_changes(|item| driver.node.lease_status(item)) {
-            driver.deliver(self, NodeInput::Usable { item, trouble: problem });
+            driver.deliver(self, Input::Usable { item, trouble: problem });
         }
         for (item, why) in self.commands.take_failures() {
-            driver.deliver(self, NodeInput::CommandFailed { item, why });
+            driver.deliver(self, Input::CommandFailed { item, why });
         }
     }
 
@@ -472,18 +476,18 @@ impl EventLoop {
         let input = match report {
             SystemReport::Usable(problem) => {
                 let problem = self.host_access.merge_link_problem(&self.config, item, problem);
-                NodeInput::Usable { item, trouble: self.commands.merge_link_problem(item, problem) }
+                Input::Usable { item, trouble: self.commands.merge_link_problem(item, problem) }
             }
-            SystemReport::Quiet(on) => NodeInput::Quiet { item, on },
-            SystemReport::SameMac(with) => NodeInput::SameMac { item, with },
-            SystemReport::HostHas(found) => NodeInput::HostHas { item, found },
-            SystemReport::Conflict { with, give_up } => NodeInput::Conflict { item, with, give_up },
+            SystemReport::Quiet(on) => Input::Quiet { item, on },
+            SystemReport::SameMac(with) => Input::SameMac { item, with },
+            SystemReport::HostHas(found) => Input::HostHas { item, found },
+            SystemReport::Conflict { with, give_up } => Input::Conflict { item, with, give_up },
             SystemReport::Looked(responder) => {
                 let answered = responder.map(|host| Neighbour {
                     server: host.server.and_then(|number| self.systems.position_of(number)),
                     mac: host.mac,
                 });
-                NodeInput::Probed { item, answered }
+                Input::Probed { item, answered }
             }
         };
         driver.deliver(self, input);

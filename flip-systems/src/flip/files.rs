@@ -30,7 +30,6 @@ use serde_json::{Map, Value};
 pub use self::merged::{MergeError, file_text, local_keys, stored_catalog};
 pub use self::reload::ConfigReload;
 use self::scripts::misnamed_script;
-pub use crate::aliases::flip_files::*;
 use crate::flip::registry::Registry;
 use crate::lua::Scripts;
 use crate::net::udp::is_local_address;

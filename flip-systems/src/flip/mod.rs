@@ -44,7 +44,6 @@ pub use self::handle::{EVENT_QUEUE_CAPACITY, Handle, NodeEvent};
 pub use self::history::{HistoryEntry, HistoryReader, MAX_HISTORY_BYTES, MAX_HISTORY_RECORDS};
 pub use self::metrics::CONTENT_TYPE;
 pub use self::program::{Program, ProgramRequest, StoreCallback};
-pub use crate::aliases::flip::*;
 // For the command line's client.
 #[cfg(feature = "http")]
 #[doc(hidden)]

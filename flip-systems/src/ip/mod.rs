@@ -63,7 +63,6 @@ use self::state::AddressState;
 pub use self::system::Ip;
 use self::tcp::drain::{ConnectionDrain, ConnectionsByAddress};
 use self::tcp::reset::ConnectionResetter;
-pub use crate::aliases::ip::*;
 use crate::linux::clock;
 use crate::linux::netlink::Netlink;
 use crate::system::bus::Bus;

@@ -7,8 +7,6 @@ use std::sync::Arc;
 
 use flip_core::status::Status;
 
-pub use crate::aliases::lua_host::*;
-
 /// The asynchronous result of a call to a [`Host`].
 pub type HostFuture<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
 

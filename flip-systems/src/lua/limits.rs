@@ -69,14 +69,3 @@ impl Default for ScriptLimits {
         Self { memory: DEFAULT_MEMORY_LIMIT, steps: DEFAULT_STEP_LIMIT, unsafe_lua: false }
     }
 }
-
-// Released names. They are not in `aliases`, because the fuzzers include this file alone.
-#[doc(hidden)]
-pub use self::{
-    DEFAULT_IO_TIMEOUT as WAIT, DEFAULT_MEMORY_LIMIT as MEMORY, DEFAULT_STEP_LIMIT as STEPS,
-    MAX_CONCURRENT_CALLS as CALLS, MAX_ERROR_BYTES as ERROR, MAX_JSON_DEPTH as DEPTH,
-    MAX_JSON_VALUES as VALUES, MAX_LOG_LINE_BYTES as LOG_LINE, MAX_LOG_LINES as LOG_LINES,
-    MAX_PLUGIN_HANDLERS as HANDLERS, MAX_SCRIPT_BYTES as SCRIPT, MAX_SCRIPTS as SCRIPTS,
-    MAX_TEXT_BYTES as TEXT, MIN_TIMER_INTERVAL as EVERY, PLUGIN_QUEUE_CAPACITY as EVENTS,
-    ScriptLimits as Limits, YIELD_INTERVAL as TURN,
-};

@@ -57,5 +57,4 @@ pub use script::{Script, Scripts};
 
 pub(crate) use self::group::ServiceSystem;
 pub(crate) use self::handler::try_out_group;
-pub use crate::aliases::lua::*;
 pub use crate::system::program_hooks::reason;

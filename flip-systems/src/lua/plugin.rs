@@ -28,7 +28,6 @@ use self::instance::Plugin;
 use super::engine::{Engine, EngineContext};
 use super::limits;
 use super::script::Script;
-pub use crate::aliases::lua_plugin::*;
 
 /// Whether a hook is about to run, or has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

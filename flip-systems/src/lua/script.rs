@@ -25,7 +25,6 @@ use super::engine::ScriptHook;
 use super::library::{self, Source, SourceReader};
 use super::limits::MAX_SCRIPT_BYTES;
 use super::{dry_run, lint, sandbox};
-pub use crate::aliases::lua_script::*;
 
 /// The form of a script, which its chunk reveals when it is read.
 #[derive(Clone, Debug, PartialEq, Eq)]

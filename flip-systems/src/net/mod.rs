@@ -12,4 +12,4 @@ pub mod udp;
 pub mod witness;
 
 pub use flip_runtime::join;
-pub use flip_runtime::net::{lookup, stream};
+pub use flip_runtime::net::lookup;

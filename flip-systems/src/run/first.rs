@@ -32,8 +32,6 @@ use super::supervisor::{
 };
 use crate::linux::clock;
 
-pub use crate::aliases::run_first::*;
-
 /// The pause before a `stop` that has failed runs again.
 pub const STOP_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The time limit of a wait that is in practice ended by a signal.

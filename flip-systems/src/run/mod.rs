@@ -33,7 +33,6 @@ use std::sync::{Arc, Mutex};
 
 pub use commands::{CommandHandle, CommandRegistration, PrerequisiteProgress};
 
-pub use crate::aliases::run::*;
 use crate::system::{Context, HookFuture, ObserveFuture, System};
 use flip_runtime::os::lock;
 

@@ -25,15 +25,12 @@ use tokio::sync::Notify;
 
 use crate::linux::mark::HostMark;
 
-pub use crate::aliases::system_bus::*;
-
 /// How many messages may wait for the loop. It takes them as fast as it can, so this only has to
 /// hold a burst.
 pub const BUS_QUEUE_CAPACITY: usize = 1024;
 
 /// The topics of messages. Numbers from 128 up are for the systems of programs that embed a node.
 pub mod topic {
-    pub use crate::aliases::system_bus_topic::*;
 
     /// Neighbours that a server's interfaces have seen.
     pub const NEIGHBOURS: u8 = 1;

@@ -10,7 +10,6 @@ use flip_core::HookAction;
 use flip_core::id::ItemRef;
 use flip_runtime::os::lock;
 
-pub use crate::aliases::system_memory::*;
 use crate::system::{
     Bus, Context, Drift, Handler, HookFuture, ObserveFuture, OpenError, OpenedSystems, System,
     SystemAssignment,

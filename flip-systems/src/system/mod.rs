@@ -32,7 +32,6 @@ pub use self::drift::{Drift, RespondingHost, SystemReport};
 pub use self::error::OpenError;
 pub(crate) use self::error::capability_missing;
 pub use self::token::fencing_token;
-pub use crate::aliases::system::*;
 
 /// A running hook. It does nothing before it is polled; `Err` carries one line for the operator.
 pub type HookFuture = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;

@@ -18,7 +18,6 @@ use flip_runtime::os::lock;
 use serde_json::{Map, Value};
 use tokio::task::{AbortHandle, JoinHandle};
 
-pub use crate::aliases::system_tasks::*;
 use crate::system::token::{fencing_token, with_token};
 use crate::system::{Context, Drift, HookFuture, ObserveFuture, System, SystemAssignment};
 

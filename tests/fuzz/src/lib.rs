@@ -14,12 +14,13 @@ use flip_core::config::{self, Config, ConfigOverrides, ConfigSource};
 use flip_core::internal::codec;
 use flip_core::internal::join::Joiner;
 use flip_core::internal::limits;
-use flip_core::internal::stored::{self, StoredFlags, StoredKeys};
+use flip_core::internal::stored::{self, StoredFlags, StoredKeys, StoredVoterState};
+use flip_core::internal::{HostSetup, NodeSetup, Protocol};
 use flip_core::wire::join;
 use flip_core::wire::message::{self, Hello, Message, Ping};
 use flip_core::wire::ring::KeyRing;
 use flip_core::wire::seal::{HEADER_LEN, OVERHEAD, PacketSealer, WIRE_VERSION};
-use flip_core::{Input, Node, Output, Start, Time};
+use flip_core::{Input, Node, Output, Time};
 
 /// A function to fuzz.
 pub type Target = fn(&[u8]);
@@ -89,12 +90,23 @@ fn feed(node: &mut Node, input: Input<'_>, now: Time) -> Done {
 }
 
 fn fresh() -> Node {
-    let start = Start { generation: 7, seed: [7; 32], keys: None };
     let config = &configs()[1];
-    let mut node = Node::new(Arc::clone(config), start, START);
     let (file, local) = catalog::open(CLUSTER, config, &[]);
-    node.set_catalog(catalog::Catalog::new(file), local);
-    node
+    let catalog = catalog::Catalog::new(file);
+    let setup = NodeSetup {
+        config: Arc::new((&**config).into()),
+        seed: [7; 32],
+        generation: 7,
+        wall_clock_ms: 0,
+        founder_since: None,
+        protocol: Protocol::Agreement { catalog, local, voter_state: StoredVoterState::Empty },
+        keys: None,
+        flags: None,
+        longest_lease: None,
+        host: HostSetup::in_process(),
+        is_federation: false,
+    };
+    Node::restore(setup, START)
 }
 
 /// Returns a node b that knows the session of a, the seals of that a, and the time.

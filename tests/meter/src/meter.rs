@@ -23,8 +23,8 @@ use std::time::Duration;
 
 use flip::test::{Instrumentation, MemberTask};
 use flip_core::Node;
+use flip_core::internal::counters::Counters;
 use flip_core::internal::item_visits;
-use flip_core::tally::Counters;
 use flip_runtime::clock::thread_cpu_time;
 use flip_runtime::environment::Endpoint;
 use flip_runtime::os::lock;

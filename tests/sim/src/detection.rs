@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use flip_core::config::{Profile, Timing};
-use flip_core::sim::{Detection, End};
+use flip_core::sim::{DetectionBench, ServerFailure};
 
 use crate::figures::side_by_side;
 
@@ -66,20 +66,21 @@ pub fn detection(rows: &[Measured], servers: usize, jobs: usize) -> (String, boo
         let timing = &Timing { pings_per_interval, ..timing.clone() };
         let patience = (timing.ping_timeout + timing.probe_interval) * 10;
         let _ = write!(text, "| {name} | {} |", timing.ping_timeout.as_millis());
-        for end in [End::Cut, End::Deaf, End::Mute] {
-            let took =
-                side_by_side(CLUSTERS, jobs, |seed| Detection::new(servers, timing, seed).end(end, patience));
+        for end in [ServerFailure::Cut, ServerFailure::Deaf, ServerFailure::Mute] {
+            let took = side_by_side(CLUSTERS, jobs, |seed| {
+                DetectionBench::new(servers, timing, seed).end(end, patience)
+            });
             let _ = write!(text, " {} |", span(took));
         }
         let rates = side_by_side(4, jobs, |seed| {
-            Detection::new(servers, timing, seed).frames(Duration::from_secs(60))
+            DetectionBench::new(servers, timing, seed).frames(Duration::from_secs(60))
         });
         let _ = write!(text, " {:.1} |", rates.iter().sum::<f64>() / rates.len() as f64);
         for part in [95, 120, 150] {
             let away = timing.ping_timeout * part / 100;
             let given_up = side_by_side(CLUSTERS, jobs, |seed| {
-                let mut cluster = Detection::new(servers, timing, seed + 1000);
-                cluster.end(End::Away(away), away + patience / 5);
+                let mut cluster = DetectionBench::new(servers, timing, seed + 1000);
+                cluster.end(ServerFailure::Away(away), away + patience / 5);
                 cluster.verdicts() > 0
             });
             let share = given_up.iter().filter(|given_up| **given_up).count() * 100 / given_up.len();
@@ -91,7 +92,7 @@ pub fn detection(rows: &[Measured], servers: usize, jobs: usize) -> (String, boo
             let clusters = 16;
             let long = Duration::from_secs_f64(NODE_HOURS * 3600.0 / servers as f64 / clusters as f64);
             let found = side_by_side(clusters, jobs, |seed| {
-                let mut cluster = Detection::new(servers, timing, seed + 2000);
+                let mut cluster = DetectionBench::new(servers, timing, seed + 2000);
                 cluster.lose(loss);
                 (cluster.frames(long), cluster.verdicts())
             });

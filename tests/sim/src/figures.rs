@@ -7,7 +7,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use flip_core::sim::{Fault, Links, Outcome, Policy, SimCase, SimPlan, Timed, run};
+use flip_core::sim::{
+    Fault, FaultLinks, ScheduledFault, SimCase, SimIsolationPolicy, SimOutcome, SimPlan, run,
+};
 
 use crate::progress::Progress;
 
@@ -43,11 +45,11 @@ impl Figure {
     }
 }
 
-fn case(about: &str, seed: u64, plan: SimPlan, faults: Vec<Timed>) -> SimCase {
+fn case(about: &str, seed: u64, plan: SimPlan, faults: Vec<ScheduledFault>) -> SimCase {
     SimCase { about: about.into(), seed, plan, faults }
 }
 
-fn run_all(cases: &[SimCase], jobs: usize) -> Vec<Outcome> {
+fn run_all(cases: &[SimCase], jobs: usize) -> Vec<SimOutcome> {
     side_by_side(cases.len() as u64, jobs, |at| run(&cases[usize::try_from(at).unwrap_or(usize::MAX)], false))
 }
 
@@ -75,7 +77,7 @@ pub fn side_by_side<T: Send>(count: u64, jobs: usize, run: impl Fn(u64) -> T + S
 }
 
 /// Lists the broken promises, as lines below a table.
-fn broken<'a>(outcomes: impl IntoIterator<Item = &'a Outcome>) -> String {
+fn broken<'a>(outcomes: impl IntoIterator<Item = &'a SimOutcome>) -> String {
     let lines = outcomes.into_iter().flat_map(|outcome| &outcome.violations);
     lines.map(|broken| format!("BROKEN {} at {}: {}\n", broken.promise, broken.at, broken.what)).collect()
 }
@@ -92,9 +94,12 @@ fn loss(jobs: usize) -> (String, bool) {
                 let length = left.min(LONGEST);
                 left -= length;
                 let ms = u64::try_from(length.as_millis()).unwrap_or(u64::MAX);
-                let mut plan = SimPlan::simple(servers, "balanced", vec![Policy::Keep; 2]);
+                let mut plan = SimPlan::simple(servers, "balanced", vec![SimIsolationPolicy::Keep; 2]);
                 plan.length_ms = ms;
-                let faults = vec![Timed { at_ms: 0, fault: Fault::Loss { on: Links::All, p: loss, ms } }];
+                let faults = vec![ScheduledFault {
+                    at_ms: 0,
+                    fault: Fault::Loss { on: FaultLinks::All, p: loss, ms },
+                }];
                 cases.push(case("loss", cases.len() as u64, plan, faults));
             }
             cells.push((servers, loss, first..cases.len()));
@@ -124,8 +129,10 @@ fn deaf(jobs: usize) -> (String, bool) {
     let mut faults = Vec::new();
     for turn in 0..3 {
         for host in &deaf {
-            faults
-                .push(Timed { at_ms: turn * 40_000, fault: Fault::Cut { on: Links::To(*host), ms: 20_000 } });
+            faults.push(ScheduledFault {
+                at_ms: turn * 40_000,
+                fault: Fault::Cut { on: FaultLinks::To(*host), ms: 20_000 },
+            });
         }
     }
     let cases: Vec<_> = [1, 2].map(|seed| case("deaf", seed, plan.clone(), faults.clone())).into();
@@ -167,17 +174,17 @@ fn leases(jobs: usize) -> (String, bool) {
             plan.length_ms = length_ms;
             plan.lease_ms = u64::try_from(plan.config(0).timing.lease().as_millis()).unwrap_or(u64::MAX);
             // A run lasts as long as its faults.
-            let none = Fault::Loss { on: Links::All, p: 0.0, ms: length_ms };
-            case("leases", 1, plan, vec![Timed { at_ms: 0, fault: none }])
+            let none = Fault::Loss { on: FaultLinks::All, p: 0.0, ms: length_ms };
+            case("leases", 1, plan, vec![ScheduledFault { at_ms: 0, fault: none }])
         };
-        [Policy::Keep, Policy::Drop]
+        [SimIsolationPolicy::Keep, SimIsolationPolicy::Drop]
             .into_iter()
             .flat_map(move |policy| [SHORT_MS, LONG_MS].map(|ms| of(policy, ms)))
     };
     let cases: Vec<_> = cells.iter().copied().flat_map(runs).collect();
     let outcomes = run_all(&cases, jobs);
     // The difference between the two lengths leaves out the start.
-    let rate = |short: &Outcome, long: &Outcome| {
+    let rate = |short: &SimOutcome, long: &SimOutcome| {
         let more = long.datagrams as f64 - short.datagrams as f64;
         more / (long.simulated.as_secs_f64() - short.simulated.as_secs_f64()) / 3.0
     };

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use flip_core::sim::{AtRest, SimPlan};
+use flip_core::sim::{SimPlan, SteadyCluster};
 
 use crate::speed::processor_time;
 
@@ -27,7 +27,7 @@ pub fn at_rest(sizes: &[usize]) -> (String, bool) {
     let nothing = resident();
     for size in sizes {
         let begun = processor_time();
-        let mut cluster = AtRest::new(&SimPlan::simple(size, "lan", Vec::new()), 1);
+        let mut cluster = SteadyCluster::new(&SimPlan::simple(size, "lan", Vec::new()), 1);
         cluster.run_for(BEFORE);
         let set_up = processor_time();
         let before = cluster.datagrams();

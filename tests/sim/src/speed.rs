@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flip_core::config::Profile;
-use flip_core::sim::{Policy, SimCase, SimPlan, draw, run, schedule};
+use flip_core::sim::{SimCase, SimIsolationPolicy, SimPlan, draw, run, schedule};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rustix::time::{ClockId, clock_gettime};
@@ -82,7 +82,7 @@ pub fn speed(sizes: &[usize], time: Duration) -> String {
 fn case(servers: usize, profile: &str, seed: u64) -> SimCase {
     let plan = SimPlan {
         length_ms: if servers > 9 { LENGTH_MS / 10 } else { LENGTH_MS },
-        ..SimPlan::simple(servers, profile, vec![Policy::Keep; 4])
+        ..SimPlan::simple(servers, profile, vec![SimIsolationPolicy::Keep; 4])
     };
     let families = ["loss", "kill", "freeze", "split", "cut", "leave"];
     let faults =

@@ -13,7 +13,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use flip_core::status::Status;
 use flip_tests::cluster::{Cluster, ClusterSpec};
@@ -23,7 +23,7 @@ use flip_tests::until::until;
 use serde_json::{Value, json};
 
 use crate::support::released::{read, recorded};
-use crate::support::run::{Daemons, Run};
+use crate::support::run::Run;
 use crate::support::{TIMEOUT, flip};
 
 /// The number of items without addresses in a cluster that is upgraded.

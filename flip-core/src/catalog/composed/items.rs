@@ -1,6 +1,6 @@
 //! Patches the config after a few items were added, changed, removed or moved, without parsing the
 //! other items again. The config is composed from the catalog, which has one key for each server,
-//! system and item. `ComposedModel::after` tries a patch before a full rebuild.
+//! system and item. `ComposedConfig::after` tries a patch before a full rebuild.
 //!
 //! 1. Group the changed keys of the catalog by system (`plan_patches`).
 //! 2. Load only the changed items, in a config without any other items (`load_changed_items`).
@@ -15,7 +15,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{ChangedKeys, ComposedModel, Patches, StoredHome, SystemPatch, positions_of};
+use super::{ChangedKeys, ComposedConfig, Patches, StoredHome, SystemPatch, positions_of};
 use crate::base::limits;
 use crate::base::sorted_map::SortedMap;
 use crate::catalog::compose::{self, EntryWarning, LoadedEntries};
@@ -35,7 +35,7 @@ struct LoadedItems {
     warnings: Vec<EntryWarning>,
 }
 
-impl ComposedModel {
+impl ComposedConfig {
     /// Returns the patched config; none if a full rebuild is required.
     pub(super) fn try_patch_items(
         &self,

@@ -1,6 +1,6 @@
 //! Updates the parsed config after servers have joined or left, without parsing its items again.
 //!
-//! The catalog has one key for each server, each item and each item's home. `ComposedModel` caches
+//! The catalog has one key for each server, each item and each item's home. `ComposedConfig` caches
 //! the `Config` that is built from the catalog. After a change, it tries the patch in this file
 //! before a full rebuild.
 //!
@@ -20,7 +20,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{ChangedKeys, ComposedModel, StoredHome, SystemPatch, positions_of};
+use super::{ChangedKeys, ComposedConfig, StoredHome, SystemPatch, positions_of};
 use crate::catalog::compose::{self, LoadedEntries};
 use crate::catalog::effective::EffectiveEntries;
 use crate::catalog::entry::CatalogKey;
@@ -31,7 +31,7 @@ use crate::config::{ItemList, ItemProperty, Model, bounds};
 /// If more servers have changed, their list is sorted anew.
 const MAX_SPLICED_SERVERS: usize = 8;
 
-impl ComposedModel {
+impl ComposedConfig {
     /// Returns the config after the keys in `changed` have changed in the catalog; none if a full
     /// rebuild is required. `local` has the settings that apply to this server alone.
     pub(super) fn try_patch_servers(
@@ -269,7 +269,7 @@ mod tests {
                 let value = Some(cluster.to_string().into());
                 catalog.merge(CatalogKey::Cluster, CatalogRecord { value, stamp, born: stamp, bound: None });
             }
-            let mut known = ComposedModel::new(&catalog, &local).expect("a config");
+            let mut known = ComposedConfig::new(&catalog, &local).expect("a config");
 
             for step in 0..40 {
                 let entries: Vec<_> =
@@ -279,7 +279,7 @@ mod tests {
                 }
 
                 let changed = entries.iter().map(|(key, _)| key).collect();
-                let whole = ComposedModel::new(&catalog, &local).expect("a config");
+                let whole = ComposedConfig::new(&catalog, &local).expect("a config");
                 known = match known.try_patch_servers(&catalog, &local, &changed) {
                     Some(patched) => {
                         same(&patched, &whole, &format!("seed {seed} step {step}: {entries:?}"));

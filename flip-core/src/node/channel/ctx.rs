@@ -22,7 +22,7 @@ use crate::base::limits;
 use crate::base::scale::Scale;
 use crate::base::time::{Time, millis};
 use crate::config::{Config, IsolationPolicy, Model, ReleaseMechanism};
-use crate::interface::{CommandFailure, Effect, NodeOutput, ProgramSystems};
+use crate::interface::{CommandFailure, Effect, Output, ProgramSystems};
 use crate::node::channel::Channel;
 use crate::node::channel::config_hashes::ContentHashes;
 use crate::node::channel::history::OperatorHistory;
@@ -81,13 +81,11 @@ pub(crate) struct Ctx {
     pub(crate) voting: ActiveVoters,
     /// The hashes of everything in the config that must be equal on all servers.
     pub(crate) content_hashes: ContentHashes,
-    /// `Config::content_hash` of the config; none unless the released API has made this node.
-    pub(crate) released_content_hash: Option<u64>,
     /// When this node began to work with its config.
     pub(crate) config_changed_at: Time,
     pub(crate) rng: StdRng,
     pub(crate) timers: Timers<NodeTimer>,
-    pub(crate) outputs: VecDeque<NodeOutput>,
+    pub(crate) outputs: VecDeque<Output>,
     pub(crate) channel: Channel,
     pub(crate) changes: PendingChanges,
     /// The sequence number of the newest facts that this node has published. Pings carry the number
@@ -121,7 +119,6 @@ impl Ctx {
             voters_hash: config.voters_hash(),
             voting: ActiveVoters::default(),
             content_hashes: ContentHashes::new(Arc::clone(&config)),
-            released_content_hash: None,
             released_config: OnceLock::new(),
             config_changed_at: now,
             rng,
@@ -222,7 +219,7 @@ impl Ctx {
     }
 
     /// Queues an output for the driver.
-    pub(crate) fn emit(&mut self, output: impl Into<NodeOutput>) {
+    pub(crate) fn emit(&mut self, output: impl Into<Output>) {
         self.outputs.push_back(output.into());
     }
 
@@ -238,7 +235,7 @@ impl Ctx {
 
     /// Answers a command. Each command gets one answer.
     pub(crate) fn complete_command(&mut self, request: u64, result: Result<String, String>) {
-        self.emit(NodeOutput::Response { request, result: result.map_err(CommandFailure::from) });
+        self.emit(Output::Response { request, result: result.map_err(CommandFailure::from) });
     }
 
     pub(crate) fn has_health_check(&self, at: ItemRef) -> bool {

@@ -27,7 +27,7 @@ use self::sending::OutgoingFragments;
 use crate::base::limits;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::interface::NodeOutput;
+use crate::interface::Output;
 use crate::io::StreamFault;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::wire::long::LongMessage;
@@ -103,7 +103,7 @@ impl Ctx {
             self.send_fragmented(server, in_reply_to, body);
         } else {
             let data = self.seal(server, &body);
-            self.emit(NodeOutput::StreamReply { conn, data });
+            self.emit(Output::StreamReply { conn, data });
         }
     }
 

@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 use rand::Rng;
 
 use crate::base::limits;
-use crate::interface::NodeOutput;
+use crate::interface::Output;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::channel::paths::{PATH_REPORT_INTERVAL, PathTarget};
 use crate::wire::items::{ITEM_MESSAGE_KIND, ItemMessage};
@@ -158,9 +158,9 @@ impl Ctx {
 
         let to = path.address;
         if path.by_stream {
-            self.emit(NodeOutput::Stream { to, data });
+            self.emit(Output::Stream { to, data });
         } else {
-            self.emit(NodeOutput::Datagram { to, data });
+            self.emit(Output::Datagram { to, data });
         }
     }
 
@@ -174,7 +174,7 @@ impl Ctx {
     pub(crate) fn open_stream(&mut self, server: usize, data: Vec<u8>) {
         let to = self.addr_of(server);
         if !to.ip().is_unspecified() {
-            self.emit(NodeOutput::Stream { to, data });
+            self.emit(Output::Stream { to, data });
         }
     }
 }

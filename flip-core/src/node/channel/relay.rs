@@ -28,7 +28,7 @@ impl Ctx {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::interface::NodeInput;
+    use crate::interface::Input;
     use crate::testing;
     use crate::testing::cluster::{MS, Messages, TestCluster};
 
@@ -38,7 +38,7 @@ mod tests {
 
     impl TestCluster {
         fn say(&mut self, node: usize, to: Option<usize>, data: Vec<u8>) {
-            self.feed(node, NodeInput::SendMessage { to, topic: 9, data });
+            self.feed(node, Input::SendMessage { to, topic: 9, data });
         }
 
         /// Returns the messages that each node has received since the last call.

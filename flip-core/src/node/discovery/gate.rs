@@ -21,7 +21,7 @@ use crate::base::voter_set::Voter;
 use crate::catalog::Edit;
 use crate::config::VOTES;
 use crate::interface::{
-    Alert, ChangeOptions, CommandFailure, FailureKind, NodeOutput, RecoveryCause, list_addresses,
+    Alert, ChangeOptions, CommandFailure, FailureKind, Output, RecoveryCause, list_addresses,
 };
 use crate::io::Command;
 use crate::node::channel::ctx::NodeTimer;
@@ -377,7 +377,7 @@ impl Gate {
 
 /// Answers the request of a force. Returns true, because that ends it.
 fn answer(parts: &mut ClusterParts<'_>, request: u64, result: Result<(), CommandFailure>) -> bool {
-    parts.base.cx.emit(NodeOutput::Response { request, result: result.map(|()| String::new()) });
+    parts.base.cx.emit(Output::Response { request, result: result.map(|()| String::new()) });
     true
 }
 

@@ -38,7 +38,7 @@ use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::base::voter_set::{SetId, VoterSet};
 use crate::interface::ChangeOptions;
-use crate::interface::NodeOutput;
+use crate::interface::Output;
 use crate::io::Command;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::base::LowerLayers;
@@ -182,7 +182,7 @@ impl Discovery {
         addresses.dedup();
         for to in addresses.iter().copied() {
             if let Some(data) = self.seal_greeting(parts, to) {
-                parts.base.cx.emit(NodeOutput::Poll { to, data });
+                parts.base.cx.emit(Output::Poll { to, data });
             }
         }
     }
@@ -234,7 +234,7 @@ impl Discovery {
 
     fn greet(&mut self, parts: &mut ClusterParts<'_>, to: SocketAddr) {
         if let Some(data) = self.seal_greeting(parts, to) {
-            parts.base.cx.emit(NodeOutput::Stream { to, data });
+            parts.base.cx.emit(Output::Stream { to, data });
         }
     }
 
@@ -332,7 +332,7 @@ impl Discovery {
 
         let reply = GreetingReply { nonce: greeting.nonce, member: Some(summary) };
         let data = reply.seal(key, &cx.config.cluster_id, self.rng.random());
-        parts.base.cx.emit(NodeOutput::StreamReply { conn, data });
+        parts.base.cx.emit(Output::StreamReply { conn, data });
 
         // A greeting may be a replay, so this node acts only on the reply to a greeting of its own.
         if may_be_other_cluster {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::base::event::Event;
-use crate::interface::{Alert, NodeInput, RecoveryCause};
+use crate::interface::{Alert, Input, RecoveryCause};
 use crate::rules::voters::split_brain::Side;
 use crate::testing::cluster::{MemberOptions, SECOND, TestCluster};
 
@@ -143,7 +143,7 @@ fn an_older_set_is_a_second_cluster_only_if_it_lasts() {
     assert_eq!((highest_token(&cluster), &cluster.alerts[..]), (token, &[][..]));
 
     // A change of this side's set begins the period anew too.
-    cluster.feed(2, NodeInput::Leave);
+    cluster.feed(2, Input::Leave);
     cluster.run_until(|cluster| cluster.voter_set(0).is_some_and(|set| set.number > own_number));
     show_set(&mut cluster, 1);
     assert_eq!(cluster.alerts, []);
@@ -244,7 +244,7 @@ fn a_force_is_refused_while_most_seeds_are_silent_unless_the_operator_vouches() 
     assert!(why.contains("force_quorum_without_seeds") && why.matches(":2200").count() == 4, "{why}");
     assert_eq!(recoveries(&cluster), []);
 
-    cluster.feed(0, NodeInput::VouchForSeeds);
+    cluster.feed(0, Input::VouchForSeeds);
     cluster.force_quorum(0).expect("the seeds are down");
     assert_eq!(cluster.voters(0), "a");
 }
@@ -253,7 +253,7 @@ fn a_force_is_refused_while_most_seeds_are_silent_unless_the_operator_vouches() 
 fn the_word_for_the_seeds_applies_to_one_force_only() {
     let (mut cluster, _) = three_members(None);
     cluster.list_in_dns(&[0, 1, 2, 3, 4, 5, 6]);
-    cluster.feed(0, NodeInput::VouchForSeeds);
+    cluster.feed(0, Input::VouchForSeeds);
     cluster.force_quorum(0).expect("the voters are up");
 
     (1..3).for_each(|at| cluster.power_off(at));

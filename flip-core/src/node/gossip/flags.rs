@@ -394,7 +394,8 @@ mod tests {
     use super::*;
     use crate::base::time::Time;
     use crate::config::{Config, Server};
-    use crate::io::{Command, Input, Output};
+    use crate::interface::{Input, Output, StateWrite};
+    use crate::io::Command;
     use crate::node::{Node, Start};
     use crate::testing;
     use crate::testing::cluster::{MS, TestCluster};
@@ -500,10 +501,10 @@ mod tests {
         let start = Start { generation: 1, seed: [5; 32], keys: None };
         let mut node = Node::new(Arc::new(testing::config("a", "a")), start, now);
 
-        node.handle(Input::Command { asker: 1, command: Command::Undrain { server: "a".into() } }, now);
+        node.handle(Input::Command { request: 1, command: Command::Undrain { server: "a".into() } }, now);
 
         let stored = std::iter::from_fn(|| node.poll_output()).find_map(|output| match output {
-            Output::StoreMarks(flags) => Some(flags.0),
+            Output::Store(StateWrite::Flags(flags)) => Some(flags.0),
             _ => None,
         });
         let stored = stored.expect("the flags are written");

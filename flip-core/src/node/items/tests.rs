@@ -7,8 +7,9 @@ use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::config::{Config, HookSettings, IsolationPolicy, OnExit, ReleaseMechanism, SystemKind};
-use crate::interface::NodeInput;
-use crate::io::{Change, Command, HookAction, HookCall, Input, Output, PostCall};
+use crate::interface::Input;
+use crate::interface::{Effect, Output};
+use crate::io::{Change, Command, HookAction, HookCall, PostCall};
 use crate::node::{LowerLayers, Node, Start};
 use crate::testing;
 use crate::testing::cluster::{ITEM, MS, TestCluster};
@@ -53,21 +54,28 @@ impl SingleNode {
                     assert!(self.running.iter().all(|other| other.item != call.item), "hooks overlap");
                     self.running.push(call);
                 }
-                Output::Post(call) => {
+                Output::Effect(Effect::Post(call)) => {
                     assert!(self.running.is_empty(), "something is under way");
                     self.posts.push(call);
                 }
-                Output::Event(event) => self.events.push(event),
-                Output::Done { result, .. } => self.answers.push(result),
-                Output::Left => self.left = true,
+                Output::Effect(Effect::Event(event)) => self.events.push(event),
+                Output::Response { result, .. } => {
+                    self.answers.push(result.map_err(|failure| failure.message))
+                }
+                Output::Stopped(_) => self.left = true,
                 _ => {}
             }
         }
         self.most = self.most.max(self.running.len());
     }
 
+    fn find_leftovers(&mut self, items: &[ItemRef]) {
+        let parts = &mut self.node.parts;
+        parts.items.adopt_leftovers(&mut parts.base, items);
+    }
+
     fn command(&mut self, command: Command) -> Result<String, String> {
-        self.feed(Input::Command { asker: 1, command });
+        self.feed(Input::Command { request: 1, command });
         self.answers.pop().expect("an answer")
     }
 
@@ -265,7 +273,7 @@ fn leftovers() {
         let hooks = HookSettings { remove_on_start, ..HookSettings::default() };
         // The server takes no part in the system.
         let mut single = SingleNode::with(1, hooks, |config| config.servers[0].systems.clear());
-        single.node.leftovers(&[ItemRef { system: 0, item: 0 }], single.now);
+        single.find_leftovers(&[ItemRef { system: 0, item: 0 }]);
         single.feed(Input::Timeout);
         let ended = single.end_all();
         let expected: &[_] = if remove_on_start { &[(HookAction::Down, 0)] } else { &[] };
@@ -323,7 +331,7 @@ fn a_post_hook_is_called_once_after_each_plan() {
 fn leftovers_that_are_wanted_are_not_taken_down() {
     let mut single = SingleNode::new(3, limited(1));
     let all: Vec<_> = (0..3).map(|item| ItemRef { system: 0, item }).collect();
-    single.node.leftovers(&all, single.now);
+    single.find_leftovers(&all);
     single.feed(Input::Timeout);
     let alive = |item| (HookAction::Alive, item);
     assert_eq!(single.end_all(), [alive(0), alive(1), alive(2)], "adopted without being taken down");
@@ -333,7 +341,7 @@ fn leftovers_that_are_wanted_are_not_taken_down() {
 #[test]
 fn the_hook_of_a_leftover_is_tried_again() {
     let mut single = SingleNode::new(1, HookSettings::default());
-    single.node.leftovers(&[ItemRef { system: 0, item: 0 }], single.now);
+    single.find_leftovers(&[ItemRef { system: 0, item: 0 }]);
     single.feed(Input::Timeout);
     assert_eq!(single.end(Err("busy")).action, HookAction::Alive);
     assert!(single.running.is_empty(), "after a pause");
@@ -360,7 +368,7 @@ fn a_stray_goes_while_its_holder_keeps_the_item() {
     cluster.run(MS(2_000));
     cluster.ask(0, drain(false));
     cluster.events.clear();
-    cluster.feed(0, NodeInput::Observed { item: ITEM, present: true });
+    cluster.feed(0, Input::Observed { item: ITEM, present: true });
     cluster.run(MS(500));
     let goes = |(node, event): &(usize, Event)| {
         *node == 0 && matches!(event, Event::Item { to: ItemState::Releasing, reason: Reason::Drift, .. })
@@ -443,7 +451,7 @@ fn a_trial_begins_when_the_items_are_released() {
     single.end_all();
     let mut trial = Config::clone(single.node.config());
     trial.systems[0].trial = true;
-    single.node.adopt(Arc::new(trial), single.now);
+    single.node.handle(Input::Config(Arc::new(trial.into())), single.now);
     assert!(!single.node.config().systems[0].trial);
     single.feed(Input::Timeout);
     assert_eq!(single.end(Ok(())).action, HookAction::Down);
@@ -465,7 +473,7 @@ fn an_unclean_item_that_is_released_after_all_says_so() {
     single.end_all();
     let mut without = Config::clone(single.node.config());
     without.systems[0].items.clear();
-    single.node.adopt(Arc::new(without), single.now);
+    single.node.handle(Input::Config(Arc::new(without.into())), single.now);
     single.feed(Input::Timeout);
     single.end(Err("exit code 1"));
     assert_eq!(single.state(0), ItemState::Unclean);
@@ -513,7 +521,7 @@ fn a_hook_that_waits_for_its_probe_takes_no_slot() {
 
     let item = alone.running[0].item;
     for _ in 0..2 {
-        alone.node.handle_input(NodeInput::Probing { item }, alone.now);
+        alone.node.handle(Input::Probing { item }, alone.now);
         alone.feed(Input::Timeout);
         assert_eq!(alone.running.len(), 2);
     }
@@ -534,7 +542,7 @@ fn the_last_server_does_not_sit_out_its_pause() {
     assert_eq!(cluster.holders(), [0]);
     cluster.effects.broken = Some(0);
     let item = ItemRef { system: 0, item: 0 };
-    cluster.feed(0, NodeInput::Observed { item, present: false });
+    cluster.feed(0, Input::Observed { item, present: false });
     cluster.run(Duration::from_secs(5));
     assert_eq!(
         (cluster.holders(), cluster.state(0)),
@@ -564,7 +572,7 @@ fn a_server_that_was_drained_while_it_was_down_takes_nothing_when_it_starts() {
     cluster.restore(home);
     cluster.reconnect(home);
     cluster.events.clear();
-    cluster.feed(home, NodeInput::Timeout);
+    cluster.feed(home, Input::Timeout);
     cluster.run(MS(20_000));
 
     let is_move = |event: &Event| matches!(event, Event::Item { .. });

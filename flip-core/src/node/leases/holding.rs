@@ -240,7 +240,8 @@ mod tests {
             cluster.run(Duration::from_secs(15));
             assert_eq!(cluster.holders(), [0]);
             if left {
-                cluster[0].set_commands_left();
+                let base = &mut cluster[0].parts.base;
+                base.leases.set_commands_left(&base.cx);
             }
             let since = cluster.now;
             cluster.ask(0, Command::Drain { server: "a".to_owned() });

@@ -17,7 +17,7 @@ use crate::base::event::Event;
 use crate::base::id::Peer;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::interface::{NodeOutput, StopReason};
+use crate::interface::{Output, StopReason};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
 use crate::wire::message::{Leave, Message};
@@ -89,7 +89,7 @@ impl Membership {
         if let Some(other) = leaving.duplicate_at {
             if !leaving.done {
                 leaving.done = true;
-                cx.emit(NodeOutput::Stopped(StopReason::Duplicate(other)));
+                cx.emit(Output::Stopped(StopReason::Duplicate(other)));
             }
         } else if leaving.unacknowledged.is_none() && !leaving.holds_back_leave_message {
             leaving.unacknowledged = Some(up);
@@ -113,7 +113,7 @@ impl Membership {
                 reached!("leave: timed out waiting for a peer");
             }
             leaving.done = true;
-            cx.emit(NodeOutput::Stopped(StopReason::Left));
+            cx.emit(Output::Stopped(StopReason::Left));
             return;
         }
 

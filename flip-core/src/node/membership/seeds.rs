@@ -18,7 +18,7 @@ use crate::base::limits;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::SeedAddress;
-use crate::interface::NodeOutput;
+use crate::interface::Output;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::Membership;
 
@@ -106,7 +106,7 @@ impl SeedDiscovery {
         for (name, lookup) in self.lookups.iter_mut() {
             if lookup.due.is_some_and(|due| due <= cx.now) {
                 lookup.due = None;
-                cx.emit(NodeOutput::Lookup { name: name.clone() });
+                cx.emit(Output::Lookup { name: name.clone() });
             }
         }
     }
@@ -150,7 +150,7 @@ impl Membership {
 
     fn send_beacons(&self, cx: &mut Ctx) {
         for to in self.absent_seeds(cx).into_iter().sample(&mut cx.rng, MAX_BEACONS) {
-            cx.emit(NodeOutput::Datagram { to, data: Vec::new() });
+            cx.emit(Output::Datagram { to, data: Vec::new() });
         }
     }
 }

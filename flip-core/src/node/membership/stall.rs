@@ -121,7 +121,7 @@ mod tests {
     use super::*;
     use crate::base::event::{CaseCause, Event, ItemState, Reason};
     use crate::config::Config;
-    use crate::interface::NodeInput;
+    use crate::interface::Input;
     use crate::testing::cluster::{MS, TestCluster};
 
     /// Because of messages that waited in its socket, a stopped holder sees a quorum before it
@@ -159,7 +159,7 @@ mod tests {
         cluster.cut_off(&[2]);
         for node in 0..2 {
             cluster.restore(node);
-            cluster.feed(node, NodeInput::Timeout);
+            cluster.feed(node, Input::Timeout);
         }
         cluster.run(cluster[0].parts.base.cx.startup_grace() - MS(50));
         let now = cluster.now;

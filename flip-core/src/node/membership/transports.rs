@@ -239,7 +239,7 @@ fn send_tcp_probe(cx: &mut Ctx, server: usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::interface::NodeInput;
+    use crate::interface::Input;
     use crate::report::why::WaitReason;
     use crate::testing::cluster::{MS, TestCluster};
 
@@ -303,7 +303,7 @@ mod tests {
         cluster.run(MS(20_000));
         let to = cluster[0].parts.base.cx.addr_of(1);
         let fail = |cluster: &mut TestCluster| {
-            (0..3).for_each(|_| cluster.feed(0, NodeInput::StreamFailed { to, fault: StreamFault::Stuck }));
+            (0..3).for_each(|_| cluster.feed(0, Input::StreamFailed { to, fault: StreamFault::Stuck }));
         };
         let hints = |cluster: &TestCluster| cluster.hints(0);
         let starve = |cluster: &mut TestCluster| {
@@ -334,7 +334,7 @@ mod tests {
         let to = cluster[0].parts.base.cx.addr_of(1);
         let fail = |cluster: &mut TestCluster| {
             let fault = StreamFault::Unreachable("no route to host".to_owned());
-            cluster.feed(0, NodeInput::StreamFailed { to, fault });
+            cluster.feed(0, Input::StreamFailed { to, fault });
         };
         let blocked = |cluster: &TestCluster| {
             let base = &cluster[0].parts.base;

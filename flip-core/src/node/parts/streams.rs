@@ -8,7 +8,7 @@
 //! `admit` authenticates and decrypts the frames of members.
 
 use crate::base::limits;
-use crate::interface::NodeOutput;
+use crate::interface::Output;
 use crate::node::channel::admission::OpenedPacket;
 use crate::node::discovery::Discovery;
 use crate::node::items::base::LowerLayers;
@@ -34,7 +34,7 @@ impl NodeParts {
         let Ok(packet) = self.base.cx.admit(None, data, limits::MAX_FRAME_LEN) else { return };
         if !message::is_long(&packet.body) {
             self.on_tunnelled_datagram(data.len(), &packet);
-            self.base.cx.emit(NodeOutput::StreamReply { conn, data: Vec::new() });
+            self.base.cx.emit(Output::StreamReply { conn, data: Vec::new() });
         } else if let Some((server, message)) = self.base.members.read_frame(&mut self.base.cx, &packet) {
             self.on_request(conn, server, message);
         }

@@ -20,7 +20,7 @@ use super::precheck::{self, AffectedItem, ChangedParts, Proposal, Standing};
 use super::requester::Requester;
 use super::{EditRequest, Replica, RequestedChange, lookups, older_members, validation, voter_edits};
 use crate::base::id::ItemRef;
-use crate::catalog::{CatalogKey, CatalogTransaction, ComposedModel, Edit, FileLayer, FileRefusal};
+use crate::catalog::{CatalogKey, CatalogTransaction, ComposedConfig, Edit, FileLayer, FileRefusal};
 use crate::config::secrets::secrets_in_arguments;
 use crate::config::services::ResourceKind;
 use crate::config::{ItemMode, Model};
@@ -56,7 +56,7 @@ pub(super) enum Admission {
 }
 
 pub(super) struct AcceptedChange {
-    pub(super) composed: ComposedModel,
+    pub(super) composed: ComposedConfig,
     pub(super) items: Vec<AffectedItem>,
     pub(super) marks: StoredChange,
     /// The end of the answer, about the config. Each remark begins with a semicolon.
@@ -185,7 +185,7 @@ impl Replica {
         StoredChange { file_version: self.catalog.file().version, last_entry }
     }
 
-    fn config_remarks(&self, change: &TentativeChange<'_>, composed: &ComposedModel) -> String {
+    fn config_remarks(&self, change: &TentativeChange<'_>, composed: &ComposedConfig) -> String {
         let (present, wanted) = (change.present, composed.config());
         let mut remarks = self.restart_warning(present, wanted);
 

@@ -19,7 +19,7 @@ use crate::base::event::Event;
 use crate::base::limits;
 use crate::base::scale::pause_for;
 use crate::base::time::Time;
-use crate::catalog::{Catalog, CatalogEntry, CatalogKey, ComposedModel, HomeKey, LocalSettings};
+use crate::catalog::{Catalog, CatalogEntry, CatalogKey, ComposedConfig, HomeKey, LocalSettings};
 use crate::config::{Model, ResolvedHosts};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
@@ -50,7 +50,7 @@ pub(super) enum ApplyUrgency {
 #[derive(Default)]
 pub(super) struct ConfigApplier {
     /// The last config that was composed from the catalog.
-    composed: Option<ComposedModel>,
+    composed: Option<ComposedConfig>,
     /// How urgently the stored catalog must be applied; none if it is applied.
     pending: Option<ApplyUrgency>,
     /// True if the stored catalog has another config file or other local settings than the running
@@ -68,16 +68,16 @@ impl ConfigApplier {
         if catalog.is_empty() {
             // The first edit would parse the whole file, and hold up the renewals meanwhile.
             let is_slow_to_parse = catalog.file().text.len() > MAX_LAZILY_PARSED_BYTES;
-            let composed = is_slow_to_parse.then(|| ComposedModel::new(catalog, local).ok()).flatten();
+            let composed = is_slow_to_parse.then(|| ComposedConfig::new(catalog, local).ok()).flatten();
             return Self { composed, ..Self::default() };
         }
-        match ComposedModel::new(catalog, local) {
+        match ComposedConfig::new(catalog, local) {
             Ok(composed) => Self { composed: Some(composed), ..Self::default() },
             Err(invalid) => Self { error: Some(invalid.to_string()), ..Self::default() },
         }
     }
 
-    pub(super) const fn composed(&self) -> Option<&ComposedModel> {
+    pub(super) const fn composed(&self) -> Option<&ComposedConfig> {
         self.composed.as_ref()
     }
 
@@ -141,7 +141,7 @@ impl ConfigApplier {
             // The cached config is brought up to date. The empty list means no further changed
             // keys.
             Some(composed) => composed.after(catalog, local, []),
-            None => ComposedModel::new(catalog, local),
+            None => ComposedConfig::new(catalog, local),
         };
 
         match composed {

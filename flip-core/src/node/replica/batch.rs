@@ -20,7 +20,7 @@ use std::sync::Arc;
 use self::check::BatchDraft;
 use crate::base::id::{ServerHash, ShortId};
 use crate::catalog::{
-    Catalog, CatalogEntry, CatalogKey, CatalogTransaction, ComposedModel, FileLayer, HomeKey, LamportStamp,
+    Catalog, CatalogEntry, CatalogKey, CatalogTransaction, ComposedConfig, FileLayer, HomeKey, LamportStamp,
     LocalSettings,
 };
 use crate::config::Model;
@@ -173,7 +173,7 @@ impl Replica {
         let makes_valid_config =
             |catalog: &Catalog, changes: &CatalogTransaction| match self.applier.composed() {
                 Some(composed) => composed.after(catalog, &self.local, changes.keys()).is_ok(),
-                None => ComposedModel::new(catalog, &self.local).is_ok(),
+                None => ComposedConfig::new(catalog, &self.local).is_ok(),
             };
         changes.merge_all(&mut self.catalog, entries, makes_valid_config);
     }

@@ -28,7 +28,7 @@ use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::catalog::CatalogKey;
 use crate::config::DEFAULT_PORT;
-use crate::interface::NodeOutput;
+use crate::interface::Output;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
@@ -114,7 +114,7 @@ impl ReplicaManager {
         let random = base.cx.rng.random();
         let reply = JoinResponseFrame { attempt, said: response };
         let data = seal(key, &base.cx.config.cluster_id, JoinDirection::Answer, &reply, random);
-        base.cx.emit(NodeOutput::StreamReply { conn, data });
+        base.cx.emit(Output::StreamReply { conn, data });
     }
 
     /// Returns the challenge for an attempt in this period.

@@ -69,7 +69,7 @@ use crate::base::limits;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::catalog::{
-    Catalog, CatalogDigest, CatalogEntry, CatalogKey, ComposedModel, Edit, FileLayer, LibrarySettings,
+    Catalog, CatalogDigest, CatalogEntry, CatalogKey, ComposedConfig, Edit, FileLayer, LibrarySettings,
     LocalSettings, ResolvedScript,
 };
 use crate::config::ItemMode;
@@ -319,7 +319,7 @@ struct WriteBatch {
     /// True if an edit with `--force` may change the voters.
     forces_voters: bool,
     /// The config that follows, if the batch contains requests to this node.
-    composed: Option<ComposedModel>,
+    composed: Option<ComposedConfig>,
     /// The previous voters, if the batch changes them.
     former_voters: Option<BTreeSet<ServerHash>>,
     /// The catalog that takes the place of the present one. The batch has nothing else then.

@@ -15,7 +15,7 @@ use super::{EditRequest, Replica, ReplicaManager};
 use crate::base::id::ItemId;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::interface::{ChangeMode, CommandFailure, FailureKind, NodeOutput};
+use crate::interface::{ChangeMode, CommandFailure, FailureKind, Output};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::requester::Requester;
@@ -162,12 +162,12 @@ impl ReplicaManager {
             }
             (_, result) => {
                 verifications.remove(&request);
-                base.cx.emit(NodeOutput::Response { request, result });
+                base.cx.emit(Output::Response { request, result });
             }
         }
     }
 
-    /// Handles [`NodeInput::FileQueued`](crate::interface::NodeInput::FileQueued). The next
+    /// Handles [`Input::FileQueued`](crate::interface::Input::FileQueued). The next
     /// repetition of the question finds out whether the time is up.
     pub(crate) fn on_file_queued(&mut self) {
         for verification in self.replica.inquiries.verifications.values_mut().filter(|it| it.is_of_file) {
@@ -179,7 +179,7 @@ impl ReplicaManager {
         for (request, mut verification) in std::mem::take(&mut self.replica.inquiries.verifications) {
             if verification.description.is_some() && self.advance_verification(base, items, &mut verification)
             {
-                base.cx.emit(NodeOutput::Response { request, result: verification.into_result() });
+                base.cx.emit(Output::Response { request, result: verification.into_result() });
             } else {
                 self.replica.inquiries.verifications.insert(request, verification);
             }

@@ -34,7 +34,7 @@ fn keys_rotate_under_load_without_a_gap() {
     assert_eq!(lan.count(n, Refusal::Cluster), 1, "the old key is dead");
     // After a restart, a server uses the stored ring, although its config has the old key.
     lan.restore_as(3, 33);
-    lan.handle(3, NodeInput::Timeout);
+    lan.handle(3, Input::Timeout);
     lan.run(3 * SECOND);
     assert!(lan[0].view().get(3).generation == 33 && lan.verdicts() == 0);
 }
@@ -174,7 +174,7 @@ fn the_key_of_a_server_that_has_never_met_another_yields_to_its_file() {
 
     lan.hosts[2].config = Some(right.clone());
     lan.restore(2);
-    lan.handle(2, NodeInput::Timeout);
+    lan.handle(2, Input::Timeout);
     lan.run(5 * SECOND);
 
     assert!(lan[2].has_quorum());

@@ -142,7 +142,7 @@ fn a_server_that_speaks_first_needs_no_name() {
     lan.add_node(named("ab", "b", 2, "a.net 10.0.0.1"));
     lan.run(5 * SECOND);
     assert!(sees_all(&lan) && !lan[0].config().servers[1].is_resolved());
-    let found = |name: &str, last| NodeInput::LookedUp { name: name.to_owned(), result: Ok(vec![ip(last)]) };
+    let found = |name: &str, last| Input::LookedUp { name: name.to_owned(), result: Ok(vec![ip(last)]) };
     lan.handle(0, found("b.net", 2));
     assert!(lan[0].config().servers[1].is_resolved());
     lan.run(20 * SECOND);

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::empty_lan;
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::testing;
 use crate::testing::cluster::{SECOND, TestCluster};
 
@@ -99,7 +99,7 @@ fn a_server_without_its_first_address_releases_only_when_no_network_is_left() {
         parts.items.host.is_own_address_gone(&parts.base, lan.now)
     };
     cut(&mut lan, 0);
-    lan.handle(0, NodeInput::OwnAddress { present: false });
+    lan.handle(0, Input::OwnAddress { present: false });
     for _ in 0..300 {
         lan.run(SECOND / 10);
         assert!(!lets_go(&lan));

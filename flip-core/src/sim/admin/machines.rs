@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::catalog::Edit;
-use crate::interface::{CommandFailure, FailureKind, NodeInput};
+use crate::interface::{CommandFailure, FailureKind, Input};
 use crate::io::Command;
 use crate::node::Node;
 use crate::sim::fleet::files::address_of;
@@ -145,7 +145,7 @@ impl AdminCluster {
         self.asked += 1;
         let request = self.asked;
         let deadline = self.fleet.now + ANSWER_TIMEOUT;
-        self.fleet.feed(at, NodeInput::Command { request, command });
+        self.fleet.feed(at, Input::Command { request, command });
         self.take_observations();
         while !self.answers.contains_key(&request) && self.fleet.now < deadline && self.node(at).is_some() {
             self.pass_time(Duration::from_millis(50));

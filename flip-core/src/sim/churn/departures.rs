@@ -16,7 +16,7 @@ use super::world::ChurnWorld;
 use crate::base::event::Event;
 use crate::base::time::Time;
 use crate::catalog::Edit;
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::io::Command;
 use crate::lifecycle::WaitReason;
 use crate::node::Node;
@@ -127,7 +127,7 @@ impl ChurnWorld {
             bound = self.fleet.machines[*at].node.as_ref().map_or(bound, Node::vote_handover_timeout);
             self.fleet.note(Some(*at), || "is told to stop".into());
             self.fleet.machines[*at].is_gone = true;
-            self.fleet.feed(*at, NodeInput::Leave);
+            self.fleet.feed(*at, Input::Leave);
             if spread_ms > 0 {
                 self.run_for(spread_ms / machines.len() as u64);
             }
@@ -166,7 +166,7 @@ impl ChurnWorld {
         let (me, id) = (base.cx.config.me, base.cx.item_id(item));
         let item = base.cx.config.systems[0].items[0].name.clone();
         base.gossip.set_flag(&mut base.cx, &base.members, me, Some(id), true);
-        self.fleet.feed(at, NodeInput::Timeout);
+        self.fleet.feed(at, Input::Timeout);
         self.fleet.power_off(at);
         self.run_for(self.forget_after_ms.unwrap_or_default() + 4 * self.lease_ms + 5000);
         let other = self.fleet.running()[0];

@@ -9,7 +9,7 @@ use super::draw::ChurnStep;
 use super::judge::Request;
 use super::world::ChurnWorld;
 use crate::catalog::{Catalog, Edit};
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::io::Command;
 use crate::node::Node;
 use crate::report::hint::{HintStep, StepPrecondition};
@@ -86,7 +86,7 @@ impl ChurnWorld {
             ChurnStep::Directed(fault) => self.inject(*fault),
             ChurnStep::Siege(seed) => self.besiege(*seed),
             ChurnStep::Restart { at } => {
-                machine(at).into_iter().for_each(|at| self.fleet.feed(at, NodeInput::Leave))
+                machine(at).into_iter().for_each(|at| self.fleet.feed(at, Input::Leave))
             }
             ChurnStep::Ambush { writes, crash } => self.ambush = Some((*writes, *crash)),
             ChurnStep::Partition { mask, one_way } => {
@@ -121,7 +121,7 @@ impl ChurnWorld {
     pub fn command(&mut self, at: usize, command: Command, request: Request) -> usize {
         self.fleet.note(Some(at), || format!("$ {command}"));
         let asker = self.judge.add_request(request);
-        self.fleet.feed(at, NodeInput::Command { request: asker as u64, command });
+        self.fleet.feed(at, Input::Command { request: asker as u64, command });
         asker
     }
 
@@ -270,7 +270,7 @@ impl ChurnWorld {
         let Some(at) = choose(&others, number) else { return };
         self.fleet.machines[at].protocol = protocol;
         let asked_at = self.fleet.now;
-        self.fleet.feed(at, NodeInput::Leave);
+        self.fleet.feed(at, Input::Leave);
         self.run_until(30_000, |world| {
             let machine = &world.fleet.machines[at];
             machine.node.is_some() && machine.node_since > asked_at

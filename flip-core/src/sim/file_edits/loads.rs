@@ -8,7 +8,7 @@ use super::Admin;
 use super::document::{Document, Key};
 use super::judge::WriteId;
 use crate::catalog::{FileLayer, MergeScope, UNKNOWN_ORDER};
-use crate::interface::{ChangeMode, ChangeOptions, CommandFailure, FailureKind, NodeInput};
+use crate::interface::{ChangeMode, ChangeOptions, CommandFailure, FailureKind, Input};
 use crate::io::Command;
 use crate::sim::fleet::files::name_of;
 
@@ -99,7 +99,7 @@ impl Admin {
         self.fleet.note(Some(at), || format!("$ flip reload ({request})"));
         self.begin_load(at, Some(request));
         let options = daemon_options(MergeScope::Changes);
-        self.fleet.feed(at, NodeInput::Change { request, command: self.file_command(at), options });
+        self.fleet.feed(at, Input::Change { request, command: self.file_command(at), options });
 
         // The reload of another file cancels the merge of the start.
         let catalog = self.fleet.machines[at].node.as_ref().and_then(|node| node.catalog());
@@ -115,7 +115,7 @@ impl Admin {
     }
 
     pub(super) fn stop(&mut self, at: usize) {
-        self.fleet.feed(at, NodeInput::Leave);
+        self.fleet.feed(at, Input::Leave);
         self.run_until(ANSWER_TIMEOUT, |admin| admin.fleet.machines[at].node.is_none());
         self.power_off(at);
     }
@@ -334,7 +334,7 @@ impl Admin {
         self.fleet.note(Some(at), || format!("$ flip reload --replace ({request})"));
         self.begin_load(at, Some(request));
         let options = daemon_options(MergeScope::Everything);
-        self.fleet.feed(at, NodeInput::Change { request, command: self.file_command(at), options });
+        self.fleet.feed(at, Input::Change { request, command: self.file_command(at), options });
         self.await_answers();
 
         self.file_writes.clear();

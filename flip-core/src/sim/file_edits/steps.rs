@@ -9,7 +9,7 @@ use super::Admin;
 use super::document::{Document, Key, address};
 use super::loads::{ANSWER_TIMEOUT, daemon_options};
 use crate::catalog::MergeScope;
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::io::Command;
 use crate::sim::fleet::Disk;
 use crate::sim::fleet::files::{ITEMS, name_of};
@@ -158,8 +158,7 @@ impl Admin {
         self.commanded_keys.insert(key);
         self.commands.insert(request, self.judge.begin(key, value));
         let command = Command::from_edits(vec![edit], false);
-        self.fleet
-            .feed(at, NodeInput::Change { request, command, options: daemon_options(MergeScope::Changes) });
+        self.fleet.feed(at, Input::Change { request, command, options: daemon_options(MergeScope::Changes) });
     }
 
     /// Brings the template to some servers at once. Without a template, they load their own files

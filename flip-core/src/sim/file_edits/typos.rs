@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::Admin;
 use super::document::{KEPT_ADDRESS, LEASED_ADDRESS};
 use super::loads::ANSWER_TIMEOUT;
-use crate::interface::{ChangeMode, ChangeOptions, CommandFailure, FailureKind, NodeInput};
+use crate::interface::{ChangeMode, ChangeOptions, CommandFailure, FailureKind, Input};
 use crate::io::Command;
 use crate::sim::fleet::files::name_of;
 
@@ -240,7 +240,7 @@ impl Admin {
         self.answers.insert(request, None);
 
         let options = ChangeOptions { mode, allows_unserved, ..ChangeOptions::default() };
-        self.fleet.feed(at, NodeInput::Change { request, command, options });
+        self.fleet.feed(at, Input::Change { request, command, options });
         request
     }
 

@@ -36,7 +36,7 @@ use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::base::voter_set::{DiskId, VoterSet};
 use crate::config::Config;
-use crate::interface::{Alert, ChangeOptions, FailureKind, ItemAction, NodeInput, StopReason};
+use crate::interface::{Alert, ChangeOptions, FailureKind, Input, ItemAction, StopReason};
 use crate::io::Command;
 use crate::node::Node;
 use crate::sim::{SimProtocol, cipher};
@@ -181,13 +181,13 @@ impl TestCluster {
     }
 
     /// Hands an input to a node, and handles all that follows from it without time passing.
-    pub(crate) fn feed(&mut self, at: usize, input: NodeInput<'_>) {
+    pub(crate) fn feed(&mut self, at: usize, input: Input<'_>) {
         self.handle(at, input);
         self.settle();
     }
 
     /// Hands an input to a node if it runs. Its packets stay in the tap.
-    pub(crate) fn handle(&mut self, at: usize, input: NodeInput<'_>) {
+    pub(crate) fn handle(&mut self, at: usize, input: Input<'_>) {
         self.fleet.feed(at, input);
         self.consult_referee();
     }
@@ -247,7 +247,7 @@ impl TestCluster {
     /// Hands a command to a node. Returns its id in [`Self::responses`].
     pub(crate) fn ask(&mut self, at: usize, command: Command) -> u64 {
         self.last_request += 1;
-        self.feed(at, NodeInput::Command { request: self.last_request, command });
+        self.feed(at, Input::Command { request: self.last_request, command });
         self.last_request
     }
 
@@ -265,7 +265,7 @@ impl TestCluster {
         options: ChangeOptions,
     ) -> Result<String, String> {
         self.last_request += 1;
-        self.feed(at, NodeInput::Change { request: self.last_request, command, options });
+        self.feed(at, Input::Change { request: self.last_request, command, options });
         self.response(self.last_request)
     }
 
@@ -277,14 +277,14 @@ impl TestCluster {
         action: ItemAction,
     ) -> Result<String, String> {
         self.last_request += 1;
-        self.feed(at, NodeInput::ItemCommand { request: self.last_request, item: item.to_owned(), action });
+        self.feed(at, Input::ItemCommand { request: self.last_request, item: item.to_owned(), action });
         self.response(self.last_request)
     }
 
     /// Calls `force_quorum`, and waits for its response.
     pub(crate) fn force_quorum(&mut self, at: usize) -> Result<String, String> {
         self.last_request += 1;
-        self.feed(at, NodeInput::ForceQuorum { request: self.last_request });
+        self.feed(at, Input::ForceQuorum { request: self.last_request });
         self.response(self.last_request)
     }
 
@@ -311,7 +311,7 @@ impl TestCluster {
     pub(crate) fn adopt(&mut self, at: usize, config: Config) {
         assert_eq!(self.protocol, SimProtocol::FixedConfig);
         self.hosts[at].config = Some(config.clone());
-        self.feed(at, NodeInput::Config(Arc::new(config.into())));
+        self.feed(at, Input::Config(Arc::new(config.into())));
     }
 }
 

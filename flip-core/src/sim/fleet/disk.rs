@@ -8,7 +8,7 @@ use rand::RngExt;
 use super::{Fleet, Observation, RunEvent};
 use crate::catalog::{self, Catalog};
 use crate::config::ResolvedHosts;
-use crate::interface::{HostState, NodeInput, StateWrite};
+use crate::interface::{HostState, Input, StateWrite};
 use crate::lifecycle::{StoredMembership, StoredNodeState};
 use crate::rules::lease::must_store_lease;
 use crate::wire::stored::{StoredFlags, StoredKeys, StoredVoterState};
@@ -116,7 +116,7 @@ impl Fleet {
 
         if must_store_lease(machine.disk.lease, &config) {
             self.store(at, StateWrite::LongestLease(config.lease));
-            self.feed(at, NodeInput::Host(HostState::LeaseStored(!is_full)));
+            self.feed(at, Input::Host(HostState::LeaseStored(!is_full)));
         }
     }
 
@@ -186,7 +186,7 @@ impl Fleet {
     pub(super) fn retry_lease_write(&mut self, at: usize, lease: Duration) {
         self.store(at, StateWrite::LongestLease(lease));
         if !self.machines[at].is_disk_full() {
-            self.feed(at, NodeInput::Host(HostState::LeaseStored(true)));
+            self.feed(at, Input::Host(HostState::LeaseStored(true)));
         }
     }
 
@@ -204,7 +204,7 @@ impl Fleet {
             machine.disk.catalog.extend(bytes);
             Ok(())
         };
-        self.feed(at, NodeInput::CatalogStored { id, result });
+        self.feed(at, Input::CatalogStored { id, result });
     }
 
     pub(super) fn on_voter_state_written(&mut self, at: usize) {
@@ -216,7 +216,7 @@ impl Fleet {
             machine.disk.voter = StoredVoterState::Written(bytes);
         }
 
-        self.feed(at, NodeInput::VoterStateStored { succeeded });
+        self.feed(at, Input::VoterStateStored { succeeded });
         self.observe(at, Observation::VoterStateWritten);
     }
 }

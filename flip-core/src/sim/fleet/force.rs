@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::{Fleet, RunEvent};
-use crate::interface::{CommandFailure, FailureKind, NodeInput};
+use crate::interface::{CommandFailure, FailureKind, Input};
 use crate::io::Command;
 
 /// A request that may force a quorum.
@@ -15,10 +15,10 @@ pub(super) struct Force {
 }
 
 impl Force {
-    pub(super) fn of(input: &NodeInput<'_>) -> Option<Self> {
+    pub(super) fn of(input: &Input<'_>) -> Option<Self> {
         match input {
-            NodeInput::ForceQuorum { request } => Some(Self { request: *request, command: None }),
-            NodeInput::Command { request, command } if command.split_force().1 => {
+            Input::ForceQuorum { request } => Some(Self { request: *request, command: None }),
+            Input::Command { request, command } if command.split_force().1 => {
                 Some(Self { request: *request, command: Some(command.clone()) })
             }
             _ => None,
@@ -50,10 +50,10 @@ impl Fleet {
 
     pub(super) fn repeat_force(&mut self, at: usize) {
         let Some(Force { request, command }) = self.machines[at].last_force.take() else { return };
-        self.feed(at, NodeInput::VouchForSeeds);
+        self.feed(at, Input::VouchForSeeds);
         match command {
-            Some(command) => self.feed(at, NodeInput::Command { request, command }),
-            None => self.feed(at, NodeInput::ForceQuorum { request }),
+            Some(command) => self.feed(at, Input::Command { request, command }),
+            None => self.feed(at, Input::ForceQuorum { request }),
         }
     }
 }

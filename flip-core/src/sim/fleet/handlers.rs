@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{Fleet, RunEvent};
 use crate::base::event::ItemState;
 use crate::base::id::ItemId;
-use crate::interface::NodeInput;
+use crate::interface::Input;
 
 /// How long a bad handler without a warm-up runs, and the pause before it starts again.
 const TIME_TO_FAILURE: Duration = Duration::from_millis(300);
@@ -44,13 +44,13 @@ impl Fleet {
         let Some(program) = &mut self.machines[at].program else { return };
         if program.warming_up.remove(&hook) {
             let result = if program.behavior.fails && !is_cancelled { Err(FAILURE.into()) } else { Ok(()) };
-            self.feed(at, NodeInput::HookDone { hook, result, delay: None });
+            self.feed(at, Input::HookDone { hook, result });
         }
     }
 
     /// Makes a process leave, without a wait for its warm-ups.
     pub(in crate::sim) fn leave(&mut self, at: usize) {
-        self.feed(at, NodeInput::Leave);
+        self.feed(at, Input::Leave);
 
         let hooks = self.machines[at].program.iter().flat_map(|program| program.warming_up.clone());
         for hook in Vec::from_iter(hooks) {
@@ -63,7 +63,7 @@ impl Fleet {
         let Some(node) = &self.machines[at].node else { return };
         if node.item_ref(item).is_some_and(|it| node.item_state(it) == ItemState::Active) {
             self.schedule_in_run(at, RESTART_DELAY + TIME_TO_FAILURE, RunEvent::HandlerFailed(item));
-            self.feed(at, NodeInput::CommandFailed { item, why: FAILURE.into() });
+            self.feed(at, Input::CommandFailed { item, why: FAILURE.into() });
         }
     }
 }

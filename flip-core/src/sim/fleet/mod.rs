@@ -69,7 +69,7 @@ use crate::base::event::{Event, Reason};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
-use crate::interface::{Alert, CommandFailure, Effect, HostFindings, NodeInput, ResourceCopy, StopReason};
+use crate::interface::{Alert, CommandFailure, Effect, HostFindings, Input, ResourceCopy, StopReason};
 use crate::io::{CheckCall, CheckFault, HookAction, Neighbour};
 use crate::lifecycle::{ExchangeError, LifecycleInput};
 
@@ -333,25 +333,23 @@ impl Fleet {
             RunEvent::Resolved { id, result } => {
                 self.feed_lifecycle(at, LifecycleInput::Resolved { id, result });
             }
-            RunEvent::LookedUp { name, result } => self.feed(at, NodeInput::LookedUp { name, result }),
+            RunEvent::LookedUp { name, result } => self.feed(at, Input::LookedUp { name, result }),
             RunEvent::Reply { connection, result } => self.on_reply(connection, result),
             RunEvent::HookDone { id, action, item, result } => {
                 self.on_hook_done(at, id, action, item, result)
             }
-            RunEvent::Checked { call, result } => self.feed(at, NodeInput::Checked { id: call.id, result }),
+            RunEvent::Checked { call, result } => self.feed(at, Input::Checked { id: call.id, result }),
             RunEvent::ResourcesProbed { item, copies } => {
-                self.feed(at, NodeInput::ResourcesProbed { item, copies })
+                self.feed(at, Input::ResourcesProbed { item, copies })
             }
-            RunEvent::Monitored { item, present } => self.feed(at, NodeInput::Monitored { item, present }),
-            RunEvent::HostInspected { id, findings } => {
-                self.feed(at, NodeInput::HostInspected { id, findings })
-            }
+            RunEvent::Monitored { item, present } => self.feed(at, Input::Monitored { item, present }),
+            RunEvent::HostInspected { id, findings } => self.feed(at, Input::HostInspected { id, findings }),
             RunEvent::ReportMissingInterfaces => self.report_missing_interfaces(at),
-            RunEvent::Probed { item, answered } => self.feed(at, NodeInput::Probed { item, answered }),
+            RunEvent::Probed { item, answered } => self.feed(at, Input::Probed { item, answered }),
             RunEvent::CatalogWritten => self.on_catalog_written(at),
             RunEvent::VoterStateWritten => self.on_voter_state_written(at),
             RunEvent::LoadedFileWritten(bytes) => self.machines[at].disk.loaded_file = bytes,
-            RunEvent::PortClosed(addr) => self.feed(at, NodeInput::Unreachable { addr }),
+            RunEvent::PortClosed(addr) => self.feed(at, Input::Unreachable { addr }),
             RunEvent::RetryLeaseWrite(lease) => self.retry_lease_write(at, lease),
             RunEvent::Declare => self.declare(at),
             RunEvent::ReportMissingHandlers => self.report_missing_handlers(at),
@@ -386,7 +384,7 @@ impl Fleet {
         if machine.poll_timeout().is_none_or(|timeout| timeout > machine.clock.local(self.now)) {
             self.plan_wake(at);
         } else if machine.node.is_some() {
-            self.feed(at, NodeInput::Timeout);
+            self.feed(at, Input::Timeout);
         } else {
             self.feed_lifecycle(at, LifecycleInput::Timeout);
         }

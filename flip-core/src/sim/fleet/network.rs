@@ -9,7 +9,7 @@ use rand::RngExt;
 use super::{Fleet, FleetEvent, Observation, RunEvent};
 use crate::base::limits::{MAX_DATAGRAM_LEN, STREAM_TIMEOUT};
 use crate::base::time::Time;
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::io::StreamFault;
 use crate::lifecycle::{ExchangeError, LifecycleInput};
 use crate::sim::network::ramp_up;
@@ -189,7 +189,7 @@ impl Fleet {
 
     pub(super) fn on_datagram(&mut self, at: usize, from: SocketAddr, data: &[u8]) {
         let Some(startup) = &mut self.machines[at].startup else {
-            return self.feed(at, NodeInput::Datagram { from, data });
+            return self.feed(at, Input::Datagram { from, data });
         };
         if std::mem::take(&mut startup.awaits_datagram) {
             self.feed_lifecycle(at, LifecycleInput::Datagram { from });
@@ -228,7 +228,7 @@ impl Fleet {
         let is_accepting = machine.startup.as_ref().is_some_and(|startup| startup.accepts_connections);
         self.open_connection = Some((connection, at));
         if machine.node.is_some() {
-            self.feed(at, NodeInput::StreamRequest { conn: 1, data: &data });
+            self.feed(at, Input::StreamRequest { conn: 1, data: &data });
         } else if is_accepting {
             self.feed_lifecycle(at, LifecycleInput::Request { data });
         } else if machine.is_starting() && machine.program.is_some() {
@@ -274,20 +274,20 @@ impl Fleet {
                 return self.feed_lifecycle(from, LifecycleInput::Response { id, result });
             }
             (ConnectionPurpose::Poll, Err(ExchangeError::ConnectionRefused(_))) => {
-                return self.feed(from, NodeInput::PortClosed { addr: to });
+                return self.feed(from, Input::PortClosed { addr: to });
             }
             (ConnectionPurpose::Poll, Err(_)) => return,
             (ConnectionPurpose::Poll | ConnectionPurpose::Stream, _) => {}
         }
 
         let fault = match result {
-            Ok(data) => return self.feed(from, NodeInput::StreamReply { data: &data }),
+            Ok(data) => return self.feed(from, Input::StreamReply { data: &data }),
             Err(ExchangeError::Closed) => StreamFault::Closed,
             Err(ExchangeError::Stuck(_)) => StreamFault::Stuck,
             Err(ExchangeError::ConnectionRefused(why) | ExchangeError::Unreachable(why)) => {
                 StreamFault::Unreachable(why)
             }
         };
-        self.feed(from, NodeInput::StreamFailed { to, fault });
+        self.feed(from, Input::StreamFailed { to, fault });
     }
 }

@@ -15,7 +15,7 @@ use crate::base::event::Event;
 use crate::base::id::ItemRef;
 use crate::base::voter_set::Voter;
 use crate::config::{IsolationPolicy, SystemKind};
-use crate::interface::{Effect, NodeInput, NodeOutput};
+use crate::interface::{Effect, Input, Output};
 use crate::io::{CheckCall, CheckFault, HookAction, HookCall, Neighbour};
 use crate::node::Node;
 
@@ -28,19 +28,19 @@ const CHECK_TIME: Range<Duration> = Duration::from_millis(1)..Duration::from_mil
 
 impl Fleet {
     /// Hands an input to the node of a machine, if that runs, and carries out its outputs.
-    pub fn feed(&mut self, at: usize, input: NodeInput<'_>) {
+    pub fn feed(&mut self, at: usize, input: Input<'_>) {
         let machine = &mut self.machines[at];
         let Some(node) = &mut machine.node else { return };
         if let Some(force) = Force::of(&input) {
             machine.last_force = Some(force);
         }
-        node.handle_input(input, machine.clock.local(self.now));
+        node.handle(input, machine.clock.local(self.now));
 
         if self.network.isolates_chooser && machine.voter_set().is_some_and(|set| !set.is_settled()) {
             self.network.isolates_chooser = false;
             self.partition(|machine| machine == at, false);
         }
-        while let Some(output) = self.machines[at].node.as_mut().and_then(Node::next_output) {
+        while let Some(output) = self.machines[at].node.as_mut().and_then(Node::poll_output) {
             self.on_output(at, output);
         }
 
@@ -50,30 +50,31 @@ impl Fleet {
         self.plan_wake(at);
     }
 
-    fn on_output(&mut self, at: usize, output: NodeOutput) {
+    fn on_output(&mut self, at: usize, output: Output) {
         match output {
-            NodeOutput::Datagram { to, data } => self.send(at, to, PacketKind::Datagram, data),
-            NodeOutput::Stream { to, data } => self.connect(at, to, ConnectionPurpose::Stream, data),
-            NodeOutput::Poll { to, data } => self.connect(at, to, ConnectionPurpose::Poll, data),
-            NodeOutput::StreamReply { data, .. } => self.reply(Ok(data)),
-            NodeOutput::Lookup { name } => self.look_up(at, name),
-            NodeOutput::Store(write) => self.store(at, write),
-            NodeOutput::Effect(effect) => self.apply_effect(at, effect),
-            NodeOutput::Response { request: DECLARATION_REQUEST, result } => self.on_declared(at, result),
-            NodeOutput::Response { request: WARM_UP_REQUEST, .. } => {}
-            NodeOutput::Response { request, result } => {
+            Output::Datagram { to, data } => self.send(at, to, PacketKind::Datagram, data),
+            Output::Stream { to, data } => self.connect(at, to, ConnectionPurpose::Stream, data),
+            Output::Poll { to, data } => self.connect(at, to, ConnectionPurpose::Poll, data),
+            Output::StreamReply { data, .. } => self.reply(Ok(data)),
+            Output::Lookup { name } => self.look_up(at, name),
+            Output::Store(write) => self.store(at, write),
+            Output::Hook(call) => self.run_hook(at, &call),
+            Output::Effect(effect) => self.apply_effect(at, effect),
+            Output::Response { request: DECLARATION_REQUEST, result } => self.on_declared(at, result),
+            Output::Response { request: WARM_UP_REQUEST, .. } => {}
+            Output::Response { request, result } => {
                 if result.as_ref().is_err_and(|failure| self.vouch_if_seeds_are_down(at, request, failure)) {
                     return;
                 }
                 self.note(Some(at), || format!("answers request {request}: {result:?}"));
                 self.observe(at, Observation::Response { request, result });
             }
-            NodeOutput::Alert(alert) => {
+            Output::Alert(alert) => {
                 self.note(Some(at), || format!("ERROR {alert}"));
                 self.machines[at].last_alert = Some(alert.clone());
                 self.observe(at, Observation::Alert(alert));
             }
-            NodeOutput::Stopped(reason) => self.exit(at, Exit::Stopped(reason)),
+            Output::Stopped(reason) => self.exit(at, Exit::Stopped(reason)),
         }
     }
 
@@ -88,12 +89,11 @@ impl Fleet {
                 }
             }
             Effect::Event(event) => self.on_event(at, event),
-            Effect::Hook(call) => self.run_hook(at, &call),
             Effect::Refresh(call) => {
                 let machine = &mut self.machines[at];
                 let Some(node) = &mut machine.node else { return };
-                let refreshed = NodeInput::Refreshed { id: call.id, gone: Vec::new() };
-                node.handle_input(refreshed, machine.clock.local(self.now));
+                let refreshed = Input::Refreshed { id: call.id, gone: Vec::new() };
+                node.handle(refreshed, machine.clock.local(self.now));
                 self.observe(at, Observation::Effect(Effect::Refresh(call)));
             }
             Effect::Cancel { hook } if self.machines[at].stops.is_running(hook) => {
@@ -146,7 +146,7 @@ impl Fleet {
         let machine = &self.machines[at];
         let Some(config) = &machine.config else { return };
         for problem in machine.services.inspect(config, config.item_refs()) {
-            self.feed(at, NodeInput::Usable { item: problem.item, trouble: Some(problem.reason) });
+            self.feed(at, Input::Usable { item: problem.item, trouble: Some(problem.reason) });
         }
     }
 
@@ -277,7 +277,7 @@ impl Fleet {
         if releases && self.machines[at].held.remove(&item) {
             self.observe(at, Observation::Released(item));
         }
-        self.feed(at, NodeInput::HookDone { hook, result, delay: None });
+        self.feed(at, Input::HookDone { hook, result });
     }
 
     fn observe_voter_set(&mut self, at: usize) {

@@ -9,7 +9,7 @@ use super::handlers::HandlerBehavior;
 use super::{Exit, Fleet, Machine, RunEvent};
 use crate::base::time::Time;
 use crate::embedded::{Declaration, DeclarationKind, EditScope, MemberOptions, item_owner};
-use crate::interface::{CommandFailure, FailureKind, NodeInput, ProgramSystems, SystemFault, SystemRole};
+use crate::interface::{CommandFailure, FailureKind, Input, ProgramSystems, SystemFault, SystemRole};
 use crate::io::Command;
 use crate::node::Node;
 use crate::rules::member_fact::{MEMBER_FACT, format_warm_up};
@@ -176,9 +176,9 @@ impl Fleet {
 
         if let warm_up @ Some(_) = program.behavior.warm_up {
             let command = Command::SetFact { key: MEMBER_FACT.into(), value: Some(format_warm_up(warm_up)) };
-            self.feed(at, NodeInput::Command { request: WARM_UP_REQUEST, command });
+            self.feed(at, Input::Command { request: WARM_UP_REQUEST, command });
         }
-        self.feed(at, NodeInput::Declares(ProgramSystems(systems)));
+        self.feed(at, Input::Declares(ProgramSystems(systems)));
     }
 
     /// Tells the node of a program for which systems it has no handler. Its entry may list the
@@ -190,7 +190,7 @@ impl Fleet {
 
         for system in missing {
             let fault = Some(SystemFault { problem: "no handler".into(), may_recur: false });
-            self.feed(at, NodeInput::Serves { system, fault });
+            self.feed(at, Input::Serves { system, fault });
         }
     }
 
@@ -212,7 +212,7 @@ impl Fleet {
             }
             program.scope_to_repeat = EditScope::for_retry_of(&edits);
             let command = Command::from_edits(edits, false);
-            return self.feed(at, NodeInput::Command { request: DECLARATION_REQUEST, command });
+            return self.feed(at, Input::Command { request: DECLARATION_REQUEST, command });
         }
     }
 

@@ -12,7 +12,7 @@ use super::{Exit, Fleet, Observation, RunEvent};
 use crate::catalog;
 use crate::config::{self, ClusterKey, ConfigOverrides, ConfigSource};
 use crate::embedded::{MemberOptions, MemberSettings};
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::lifecycle::{Lifecycle, LifecycleInput, LifecycleOutput, NodeRun, Server, ServerFile, WaitReason};
 use crate::node::setup::NodeSetup;
 use crate::node::{Node, Start};
@@ -157,7 +157,7 @@ impl Fleet {
             .lifecycle
             .handle(input, machine.clock.local(self.now), &|addr| addr.ip() == machine.addr.ip());
 
-        while let Some(output) = self.machines[at].startup.as_mut().and_then(|it| it.lifecycle.next_output())
+        while let Some(output) = self.machines[at].startup.as_mut().and_then(|it| it.lifecycle.poll_output())
         {
             if let Err(why) = self.on_lifecycle_output(at, output) {
                 self.exit(at, Exit::StartFailed(why));
@@ -227,7 +227,7 @@ impl Fleet {
         self.install_node(at, setup);
 
         self.store_start(at, generation);
-        self.feed(at, NodeInput::Timeout);
+        self.feed(at, Input::Timeout);
         self.announce_program(at);
         self.report_missing_handlers(at);
         self.watch_interfaces(at);

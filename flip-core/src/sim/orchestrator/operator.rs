@@ -2,7 +2,7 @@
 
 use super::Orchestrator;
 use super::draw::Workload;
-use crate::interface::{Alert, NodeInput};
+use crate::interface::{Alert, Input};
 use crate::report::hint::{HintStep, StepPrecondition};
 use crate::sim::fleet::WRITE_TIME;
 
@@ -29,7 +29,7 @@ impl Orchestrator {
         self.fleet.note(Some(at), || "$ force_quorum".into());
         self.fleet.machines[at].last_alert = None;
         let request = self.edits.new_request();
-        self.fleet.feed(at, NodeInput::ForceQuorum { request });
+        self.fleet.feed(at, Input::ForceQuorum { request });
     }
 
     fn waits_for_gone_voters(&self, at: usize) -> bool {

@@ -11,7 +11,7 @@ use super::judge::role;
 use crate::base::quorum::majority;
 use crate::base::scale::Scale;
 use crate::base::voter_set::Voter;
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::io::Command;
 use crate::sim::fleet::{Congestion, Disk, Role};
 
@@ -104,7 +104,7 @@ impl Orchestrator {
 
     pub(super) fn command(&mut self, at: usize, request: u64, command: Command) {
         self.fleet.note(Some(at), || format!("$ {command}"));
-        self.fleet.feed(at, NodeInput::Command { request, command });
+        self.fleet.feed(at, Input::Command { request, command });
     }
 
     /// Replaces one replica after the other. The rollout stops at one that does not become ready.

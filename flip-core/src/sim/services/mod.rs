@@ -20,7 +20,7 @@ use self::judge::ServicesJudge;
 use super::fleet::files::{address_of, name_of};
 use super::fleet::{Fleet, Foul, Mode, Observation, StopBehavior};
 use crate::base::id::ItemId;
-use crate::interface::{ItemAction, NodeInput};
+use crate::interface::{Input, ItemAction};
 use crate::io::Command;
 
 const STEPS: usize = 10;
@@ -215,7 +215,7 @@ impl ServicesRun {
             Step::Heal => self.heal(),
             Step::Delay => self.fleet.pace = Some(SECOND / 1000..=rng.random_range(SECOND / 20..SECOND / 2)),
             Step::FillDisk => machines[terminal].is_catalog_full = true,
-            Step::RestartDaemon => self.fleet.feed(at, NodeInput::Leave),
+            Step::RestartDaemon => self.fleet.feed(at, Input::Leave),
             Step::Drain => self.type_command(at, Command::Drain { server: name_of(at) }),
             Step::Undrain => self.type_command(at, Command::Undrain { server: name_of(at) }),
             Step::BreakStops => {
@@ -253,7 +253,7 @@ impl ServicesRun {
 
     fn type_command(&mut self, at: usize, command: Command) {
         self.last_request += 1;
-        self.fleet.feed(at, NodeInput::Command { request: self.last_request, command });
+        self.fleet.feed(at, Input::Command { request: self.last_request, command });
     }
 
     fn type_for_some_item(&mut self, at: usize, action: ItemAction) {
@@ -265,7 +265,7 @@ impl ServicesRun {
     fn type_item_command(&mut self, at: usize, item: String, action: ItemAction) {
         self.last_request += 1;
         self.judge.on_item_command(&self.fleet, (at, self.last_request), &item, action);
-        self.fleet.feed(at, NodeInput::ItemCommand { request: self.last_request, item, action });
+        self.fleet.feed(at, Input::ItemCommand { request: self.last_request, item, action });
     }
 
     /// Lets time pass, while the daemons follow the stops that were typed.

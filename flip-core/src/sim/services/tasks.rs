@@ -9,7 +9,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 
 use super::{HOOK_TIMEOUT, MAX_START_TIME, MAX_STOP_TIME, POLL_INTERVAL, SECOND, ServicesRun};
 use crate::base::time::Time;
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::io::Command;
 use crate::rules::lease::wait_after_renewal;
 use crate::sim::fleet::files::name_of;
@@ -112,7 +112,7 @@ impl ServicesRun {
         for at in order {
             let (run, deadline) = (self.fleet.machines[at].run, self.fleet.now + STATUS_TIMEOUT);
             self.fleet.note(Some(at), || "systemctl restart flip; flip status --wait".into());
-            self.fleet.feed(at, NodeInput::Leave);
+            self.fleet.feed(at, Input::Leave);
 
             let is_back = |it: &Self| it.fleet.machines[at].run > run && it.is_healthy(at);
             self.measure_until(outages, |it| is_back(it) || it.fleet.now >= deadline);

@@ -9,7 +9,7 @@ use super::Story;
 use super::plan::{GATEWAY, ItemKind};
 use super::truth::Fault;
 use crate::base::time::Time;
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::rules::lan::{LanAddresses, LanWatch};
 use crate::sim::fleet::files::address_of;
 
@@ -68,7 +68,7 @@ impl Story {
         let addresses: Vec<_> =
             config.item_refs().filter(|item| config.item_at(*item).ip.is_some()).collect();
         for item in addresses {
-            self.fleet.feed(at, NodeInput::Usable { item, trouble: problem.map(str::to_owned) });
+            self.fleet.feed(at, Input::Usable { item, trouble: problem.map(str::to_owned) });
         }
     }
 

@@ -28,7 +28,7 @@ use crate::base::event::Event;
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::config::Config;
-use crate::interface::{Effect, NodeInput};
+use crate::interface::{Effect, Input};
 use crate::io::HookAction;
 use crate::report::status::HealthLevel;
 
@@ -135,7 +135,7 @@ impl Mode for Story {
             Observation::Effect(Effect::PingWitness { nonce })
                 if self.has_reached_witness_since(at, self.fleet.now) =>
             {
-                return self.fleet.feed(at, NodeInput::WitnessAnswered { nonce });
+                return self.fleet.feed(at, Input::WitnessAnswered { nonce });
             }
             _ => return,
         }

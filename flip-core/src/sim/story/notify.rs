@@ -9,7 +9,7 @@ use super::Story;
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::sim::fleet::ObservedHook;
 use crate::sim::fleet::files::name_of;
 
@@ -54,7 +54,7 @@ impl Story {
         let ends = began + self.fleet.rng.random_range(Duration::ZERO..longest);
         self.notify_runs.retain(|run| (run.server, run.item) != (at, item));
         self.notify_runs.push(NotifyRun { server: at, item, name, began, ends });
-        self.fleet.feed(at, NodeInput::Preparing { item, runs: true });
+        self.fleet.feed(at, Input::Preparing { item, runs: true });
     }
 
     pub(super) fn next_notify_end(&self) -> Option<Time> {
@@ -64,7 +64,7 @@ impl Story {
     pub(super) fn end_notify_programs(&mut self) {
         let now = self.fleet.now;
         for run in Vec::from_iter(self.notify_runs.extract_if(.., |run| run.ends <= now)) {
-            self.fleet.feed(run.server, NodeInput::Preparing { item: run.item, runs: false });
+            self.fleet.feed(run.server, Input::Preparing { item: run.item, runs: false });
         }
     }
 

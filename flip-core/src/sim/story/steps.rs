@@ -10,7 +10,7 @@ use super::truth::Fault;
 use super::{SETTLE_TIME, Story};
 use crate::base::id::CheckRef;
 use crate::config::CheckKind;
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::io::Command;
 use crate::sim::fleet::CheckFailure;
 use crate::sim::fleet::files::name_of;
@@ -144,7 +144,7 @@ impl Story {
 
         match fault {
             Fault::PoweredOff => self.fleet.power_off(at),
-            Fault::Stopped => self.fleet.feed(at, NodeInput::Leave),
+            Fault::Stopped => self.fleet.feed(at, Input::Leave),
             Fault::Drained => self.type_command(at, Command::Drain { server: name_of(at) }),
             Fault::ServiceCrashed => {
                 let service = self.held_service(at);
@@ -226,7 +226,7 @@ impl Story {
     }
 
     fn type_command(&mut self, at: usize, command: Command) {
-        self.fleet.feed(at, NodeInput::Command { request: 1, command });
+        self.fleet.feed(at, Input::Command { request: 1, command });
     }
 
     fn held_service(&self, at: usize) -> Option<String> {

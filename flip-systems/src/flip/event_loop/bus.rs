@@ -4,8 +4,8 @@
 //! node uses *positions* in the current config. So each output is translated here, and is dropped
 //! if its server or item has left the config.
 
+use flip_core::Input;
 use flip_core::Node;
-use flip_core::internal::NodeInput;
 use flip_core::internal::view::Liveness;
 use flip_runtime::driver::{Driver, MAX_DATAGRAMS_PER_TURN};
 
@@ -75,13 +75,13 @@ impl EventLoop {
             }
             None => None,
         };
-        driver.deliver(self, NodeInput::SendMessage { to, topic: message.topic, data: message.data });
+        driver.deliver(self, Input::SendMessage { to, topic: message.topic, data: message.data });
     }
 
     fn deliver_takeover_check(&mut self, driver: &mut Driver, check: TakeoverCheckResult) {
         let Some(item) = self.systems.locate(check.item) else { return };
         let Some(by) = self.systems.position_of(check.by) else { return };
-        driver.deliver(self, NodeInput::Confirmed { item, by, answered: check.answered });
+        driver.deliver(self, Input::Confirmed { item, by, answered: check.answered });
     }
 
     /// Passes the list of servers that are up to the systems.

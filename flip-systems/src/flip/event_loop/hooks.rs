@@ -11,10 +11,10 @@
 
 use std::time::Duration;
 
+use flip_core::Input;
 use flip_core::config::ReleaseMechanism;
 use flip_core::event::Reason;
 use flip_core::id::ItemId;
-use flip_core::internal::NodeInput;
 use flip_core::{HookAction, HookCall, Node, PostCall};
 use flip_runtime::driver::Driver;
 use tokio::sync::oneshot;
@@ -48,7 +48,7 @@ pub(super) struct RunningHook {
 
 impl EventLoop {
     /// Starts a hook, together with the steps that the item's commands need before and after it.
-    pub(super) fn start_hook(&mut self, node: &Node, call: HookCall) {
+    pub(super) fn run_hook(&mut self, node: &Node, call: HookCall) {
         let hook = call.id;
         let is_lease_lost = call.reason == Reason::LeaseLost;
         let system = &self.config.systems[call.item.system];
@@ -131,7 +131,8 @@ impl EventLoop {
             // A hook that asks for another call has not failed.
             let is_ok = result.is_ok() || delay.is_some();
             self.metrics.hook_ended(hook, is_ok, clock::now());
-            results.push(NodeInput::HookDone { hook, result, delay });
+            results.extend(delay.map(|delay| Input::HookDelay { hook, delay }));
+            results.push(Input::HookDone { hook, result });
         }
 
         // The hooks may have queued messages on the bus. They are sent before the results are

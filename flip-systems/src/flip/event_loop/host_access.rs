@@ -5,10 +5,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use flip_core::Input;
 use flip_core::Time;
 use flip_core::config::{Config, HookContext, Item, ReleaseMechanism, System};
 use flip_core::id::{ItemId, ItemRef};
-use flip_core::internal::{NodeInput, SystemFault};
+use flip_core::internal::SystemFault;
 use flip_runtime::driver::Driver;
 
 use super::EventLoop;
@@ -76,7 +77,7 @@ impl EventLoop {
             let of_script = hooks.find_map(|name| engine.as_ref()?.script(name)?.problem());
             if of_script != access.script_problems.remove(&spec.name) {
                 let fault = of_script.clone().map(|problem| SystemFault { problem, may_recur: false });
-                reports.push(NodeInput::Serves { system: spec.name.clone(), fault });
+                reports.push(Input::Serves { system: spec.name.clone(), fault });
             }
             access.script_problems.extend(of_script.map(|problem| (spec.name.clone(), problem)));
 
@@ -89,7 +90,7 @@ impl EventLoop {
             access.problems.extend(problem.map(|problem| (spec.name.clone(), problem)));
             for (item, entry) in spec.items.iter().enumerate().take_while(|_| has_changed) {
                 let trouble = access.problem(spec, entry);
-                reports.push(NodeInput::Usable { item: ItemRef { system, item }, trouble });
+                reports.push(Input::Usable { item: ItemRef { system, item }, trouble });
             }
         }
 

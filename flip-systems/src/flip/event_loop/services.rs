@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
+use flip_core::Input;
 use flip_core::Node;
 use flip_core::event::ItemState;
 use flip_core::id::{ItemId, ItemRef};
-use flip_core::internal::{NodeInput, ServiceSight, limits};
+use flip_core::internal::{ServiceSight, limits};
 use flip_core::io::CheckCall;
 use flip_runtime::driver::Driver;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -61,7 +62,7 @@ impl EventLoop {
         driver: &mut Driver,
         ServiceLook { id, sight, delay }: ServiceLook,
     ) {
-        driver.deliver(self, NodeInput::ServiceSeen { item: id, sight });
+        driver.deliver(self, Input::ServiceSeen { item: id, sight });
 
         if let Some(delay) = delay
             && matches!(sight, ServiceSight::Pending | ServiceSight::Restarting)

@@ -4,8 +4,9 @@
 //! for the operator once it has carried the command out, or has refused it.
 
 use flip_core::Command;
+use flip_core::Input;
 use flip_core::catalog::{Edit, MergeScope};
-use flip_core::internal::{ChangeOptions, CommandFailure, ItemAction, NodeInput};
+use flip_core::internal::{ChangeOptions, CommandFailure, ItemAction};
 use flip_runtime::driver::CommandError;
 use serde_json::Value;
 use tokio::sync::oneshot;
@@ -84,13 +85,13 @@ impl Handle {
     #[doc(hidden)]
     pub async fn vouch_for_seeds(&self) {
         tracing::info!("asked to force the quorum without the seeds");
-        self.send(|event_loop, driver| driver.deliver(event_loop, NodeInput::VouchForSeeds)).await;
+        self.send(|event_loop, driver| driver.deliver(event_loop, Input::VouchForSeeds)).await;
     }
 
     /// Says that another config file waits for the answer to a reload.
     #[doc(hidden)]
     pub async fn file_queued(&self) {
-        self.send(|event_loop, driver| driver.deliver(event_loop, NodeInput::FileQueued)).await;
+        self.send(|event_loop, driver| driver.deliver(event_loop, Input::FileQueued)).await;
     }
 
     /// Moves all items away from a server, in planned moves, until [`Handle::undrain`].

@@ -5,7 +5,7 @@
 //! operator, these are logged only at debug level.
 
 use flip_core::Command;
-use flip_core::internal::NodeInput;
+use flip_core::Input;
 use flip_core::record::Record;
 use flip_runtime::driver::CommandError;
 
@@ -45,10 +45,8 @@ impl Handle {
     pub async fn answer(&self, request: &ProgramRequest, text: String) {
         let id = request.id;
         // Without a node, nobody waits for the answer.
-        self.send(move |event_loop, driver| {
-            driver.deliver(event_loop, NodeInput::QueryAnswered { id, text })
-        })
-        .await;
+        self.send(move |event_loop, driver| driver.deliver(event_loop, Input::QueryAnswered { id, text }))
+            .await;
     }
 
     /// Registers a command that is to run only while this server holds an item, named as in

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use flip_core::Input;
 use flip_core::catalog::Edit;
-use flip_core::internal::NodeInput;
 use flip_core::internal::sim::{
     ChurnPlan, ChurnStep, ChurnWorld, Departure, Disk, ITEMS, Request, compute_placement, founder_file,
     name_of, observe_token, set_vote, voter_set_number,
@@ -403,7 +403,7 @@ fn voters_that_stall_while_they_stop_still_hand_over_their_votes() {
     world.end();
     for voter in [0, 1] {
         world.fleet.machines[voter].is_gone = true;
-        world.fleet.feed(voter, NodeInput::Leave);
+        world.fleet.feed(voter, Input::Leave);
     }
     // Their host is starved of processor time.
     world.fleet.now += Duration::from_millis(700);

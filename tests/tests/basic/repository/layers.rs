@@ -130,39 +130,11 @@ const FOLDERS: [Folder; 11] = [
     },
 ];
 /// Modules that stand above all layers of their folder, or that only tests compile.
-const UNLAYERED: [&str; 9] =
-    ["lib", "main", "mod", "aliases", "internal", "released", "setup", "inspect", "testing"];
+const UNLAYERED: [&str; 7] = ["lib", "main", "mod", "internal", "setup", "inspect", "testing"];
 
 #[test]
 fn modules_import_only_lower_layers() {
     let faults: Vec<_> = FOLDERS.iter().flat_map(Folder::faults).collect();
-    assert!(faults.is_empty(), "{}", faults.join("\n"));
-}
-
-/// The paths in `aliases.rs` serve programs that were written for earlier releases.
-#[test]
-fn no_crate_imports_a_module_by_its_former_path() {
-    let mut faults = Vec::new();
-    for library in ["flip-core", "flip-systems"] {
-        let aliases = fs::read_to_string(Path::new(ROOT).join(library).join("src/aliases.rs")).unwrap();
-        let root = aliases.split("mod root {").nth(1).and_then(|rest| rest.split("\n}").next()).unwrap();
-        let former: Vec<_> = root.lines().filter_map(|line| Some(line.trim().split_once(" = ")?.0)).collect();
-        assert!(former.contains(&"join"), "no modules were found in the aliases of {library}");
-
-        let prefix = format!("{}::", library.replace('-', "_"));
-        for package in ["flip-runtime", "flip-systems", "flip-cluster", "flip-bin", "tests/sim"] {
-            for file in files_in(&Path::new(ROOT).join(package).join("src"), "rs") {
-                // Makes the library the only crate whose paths are found.
-                let text = fs::read_to_string(&file).unwrap();
-                let text = text.replace("crate::", "").replace("super::", "").replace(&prefix, "crate::");
-
-                let modules = imports(&text, &[]).into_iter().filter_map(|path| path.first().copied());
-                for module in modules.filter(|module| former.contains(module)) {
-                    faults.push(format!("{} uses {prefix}{module}", file.display()));
-                }
-            }
-        }
-    }
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
 
@@ -207,9 +179,8 @@ impl Folder {
             for import in imports(product, &module) {
                 found += 1;
                 let Some([used, ..]) = import.strip_prefix(self.path) else { continue };
-                // The simulator replaces the cipher and reads tables. Aliases point back to their
-                // module.
-                if [name, "sim", "aliases"].contains(used) {
+                // The simulator replaces the cipher and reads tables.
+                if [name, "sim"].contains(used) {
                     continue;
                 }
                 if self.layer(used).is_none_or(|lower| lower >= layer) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::base::event::ItemState;
 use crate::base::limits;
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::io::StreamFault;
 use crate::report::why::WaitReason;
 use crate::rules::view::Liveness;
@@ -42,7 +42,7 @@ fn lose_and_return(cluster: &mut TestCluster) {
     assert_eq!(holders(cluster), [(1, ITEMS)].into(), "the others have all");
     cluster.restore(2);
     cluster.reconnect(2);
-    cluster.feed(2, NodeInput::Timeout);
+    cluster.feed(2, Input::Timeout);
     cluster.run(MS(20_000));
     assert_eq!(cluster[0].parts.base.members.view.get(2).life, Liveness::Up);
 }
@@ -98,7 +98,7 @@ fn a_server_that_refuses_tcp_is_reported_with_its_port() {
         let node = &cluster[0];
         assert_eq!(node.parts.base.members.transport_hints(&node.parts.base.cx).count(), 0);
         let fault = StreamFault::Unreachable("connection refused".into());
-        cluster.feed(0, NodeInput::StreamFailed { to, fault });
+        cluster.feed(0, Input::StreamFailed { to, fault });
     }
     let node = &cluster[0];
     let hint = node.parts.base.members.transport_hints(&node.parts.base.cx).next().expect("a hint");

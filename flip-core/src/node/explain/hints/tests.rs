@@ -1,6 +1,6 @@
 //! The hints that an operator gets after severe failures.
 
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::report::status::Status;
 use crate::testing::cluster::{SECOND, TestCluster};
 
@@ -74,7 +74,7 @@ fn an_item_that_only_a_dead_server_may_have_is_named() {
 fn a_server_that_was_stopped_and_forgotten_is_a_problem() {
     let mut cluster = TestCluster::daemons(4, "abc");
     cluster.run(SECOND * 5);
-    cluster.feed(1, NodeInput::Leave);
+    cluster.feed(1, Input::Leave);
     cluster.run(SECOND * 5);
     assert!(status(&cluster, 0).healthy(), "{:?}", status(&cluster, 0).problems().next());
     cluster.run(SECOND * 60 * 15);

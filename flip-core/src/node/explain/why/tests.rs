@@ -5,8 +5,8 @@ use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::limits;
 use crate::config::{Config, IsolationPolicy, ReleaseMechanism};
-use crate::interface::NodeInput;
-use crate::io::{Command, Input};
+use crate::interface::Input;
+use crate::io::Command;
 use crate::node::channel::history::PastMove;
 use crate::placement::plan::WhatIf;
 use crate::report::why::{ItemExplanation, MoveKind, PlacementObstacle, PlacementReason, WaitReason};
@@ -133,7 +133,7 @@ fn every_reason_against_a_server_is_named() {
     assert_eq!(why(&cluster, 1, "1").wanted, ["a"]);
     let trouble = Some("eth0 has no carrier".to_owned());
     let item = ItemRef { system: 0, item: 1 };
-    cluster.feed(0, NodeInput::Usable { item, trouble: trouble.clone() });
+    cluster.feed(0, Input::Usable { item, trouble: trouble.clone() });
     cluster.run(MS(100));
     let unusable = why(&cluster, 0, "1");
     assert_eq!(against(&unusable, "a"), [PlacementObstacle::Unhealthy { checks: Vec::new(), trouble }]);
@@ -160,7 +160,7 @@ fn an_item_that_fails_at_home_is_healthy_elsewhere() {
     let mut cluster = TestCluster::new("abc", plain);
     cluster.run(MS(2000));
     cluster.effects.broken = Some(0);
-    cluster.feed(0, NodeInput::Observed { item: ItemRef { system: 0, item: 0 }, present: false });
+    cluster.feed(0, Input::Observed { item: ItemRef { system: 0, item: 0 }, present: false });
     cluster.run(MS(5000));
     assert_eq!(cluster.state(0), ItemState::Failing);
     for node in 0..3 {
@@ -228,7 +228,7 @@ fn a_hook_that_fails_and_what_runs_are_named() {
     node.handle(Input::Observed { item: ItemRef { system: 0, item: 0 }, present: false }, now);
     let mut hook = None;
     while let Some(output) = node.poll_output() {
-        if let crate::io::Output::Hook(call) = output {
+        if let crate::Output::Hook(call) = output {
             hook = Some(call.id);
         }
     }

@@ -120,7 +120,7 @@ mod tests {
     use rand::rngs::StdRng;
 
     use super::*;
-    use crate::interface::NodeInput;
+    use crate::interface::Input;
     use crate::io::Command;
     use crate::node::items::base::LowerLayers;
     use crate::testing;
@@ -146,7 +146,7 @@ mod tests {
             gossip.scripts.forget(server);
         }
         gossip.send_script_versions(cx, members, 1);
-        net.feed(0, NodeInput::Timeout);
+        net.feed(0, Input::Timeout);
 
         assert_eq!(net[0].parts.base.gossip.scripts.servers.len(), SERVERS);
     }

@@ -162,7 +162,7 @@ impl Items {
 mod tests {
     use crate::base::event::{ItemState, Reason};
     use crate::config::IsolationPolicy;
-    use crate::interface::NodeInput;
+    use crate::interface::Input;
     use crate::io::HookAction;
     use crate::testing::cluster::{ITEM, SECOND, TestCluster};
 
@@ -176,7 +176,7 @@ mod tests {
 
         cluster.broken_assumption = Some("the down hook fails");
         (cluster.effects.broken, cluster.effects.is_down_broken) = (Some(0), true);
-        cluster.feed(0, NodeInput::Observed { item: ITEM, present: false });
+        cluster.feed(0, Input::Observed { item: ITEM, present: false });
         cluster.run(60 * SECOND);
         cluster
     }

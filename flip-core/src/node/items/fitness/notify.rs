@@ -91,7 +91,7 @@ mod tests {
 
     use crate::base::event::ItemState;
     use crate::config::{Config, Executable, IsolationPolicy, StartStopCommands, WhenAllFail};
-    use crate::interface::NodeInput;
+    use crate::interface::Input;
     use crate::report::why::WaitReason;
     use crate::testing::cluster::{CheckAnswer, ITEM, MS, SECOND, TestCluster};
 
@@ -110,11 +110,11 @@ mod tests {
 
     fn set_running(cluster: &mut TestCluster, at: usize, runs: bool) {
         let item = cluster[at].parts.base.cx.item_id(ITEM);
-        cluster.feed(at, NodeInput::Preparing { item, runs });
+        cluster.feed(at, Input::Preparing { item, runs });
     }
 
     fn set_link(cluster: &mut TestCluster, at: usize, trouble: Option<&str>) {
-        cluster.feed(at, NodeInput::Usable { item: ITEM, trouble: trouble.map(str::to_owned) });
+        cluster.feed(at, Input::Usable { item: ITEM, trouble: trouble.map(str::to_owned) });
     }
 
     /// A database that becomes a replica of the new holder must not get the clients back before.

@@ -152,7 +152,7 @@ impl FitnessTracker {
 
 #[cfg(test)]
 mod tests {
-    use crate::interface::NodeInput;
+    use crate::interface::Input;
     use crate::placement::plan::WhatIf;
     use crate::report::status::HealthLevel;
     use crate::testing::cluster::{ITEM, MS, TestCluster};
@@ -170,7 +170,7 @@ mod tests {
     }
 
     fn report(cluster: &mut TestCluster, node: usize, result: Result<(), &str>) {
-        let input = NodeInput::Preflight { item: ITEM, result: result.map_err(str::to_owned) };
+        let input = Input::Preflight { item: ITEM, result: result.map_err(str::to_owned) };
         cluster.feed(node, input);
         cluster.run(MS(500));
     }
@@ -232,7 +232,7 @@ mod tests {
             (0..3).for_each(|node| report(&mut cluster, node, Err("503")));
 
             cluster.effects.broken = Some(0);
-            cluster.feed(0, NodeInput::Observed { item: ITEM, present: false });
+            cluster.feed(0, Input::Observed { item: ITEM, present: false });
             cluster.run(MS(10_000));
             assert!(matches!(cluster.holders()[..], [1 | 2]), "{:?}", cluster.states());
         }

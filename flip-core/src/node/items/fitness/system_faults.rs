@@ -148,14 +148,14 @@ impl SystemFaults {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::interface::NodeInput;
+    use crate::interface::Input;
     use crate::testing::cluster::{MS, TestCluster};
 
     const MATURE: Duration = Duration::from_secs(3);
 
     fn report(cluster: &mut TestCluster, fault: Option<SystemFault>) {
         let system = cluster[0].config().systems[0].name.clone();
-        cluster.feed(0, NodeInput::Serves { system, fault });
+        cluster.feed(0, Input::Serves { system, fault });
         cluster.run(MS(200));
     }
 

@@ -4,7 +4,7 @@ use super::FaultKind;
 use crate::base::id::ItemRef;
 use crate::config::checks::{CheckEndpoint, HttpCheck, PassesOn};
 use crate::config::{Check, CheckKind, Config, ReleaseMechanism};
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::report::status::{HealthLevel, Status};
 use crate::testing;
 use crate::testing::cluster::{CheckAnswer, ITEM, MS, Provider, TestCluster};
@@ -32,8 +32,8 @@ fn each_item_of_a_system_has_its_own_kind() {
         config.systems[0].checks = vec![testing::program_check("/x")];
     });
     cluster.effects.check_answers[0] = CheckAnswer::Sick;
-    cluster.feed(0, NodeInput::Usable { item: ITEM, trouble: Some("eth0 has no carrier".to_owned()) });
-    cluster.feed(1, NodeInput::Preflight { item: ITEM, result: Err("no token".to_owned()) });
+    cluster.feed(0, Input::Usable { item: ITEM, trouble: Some("eth0 has no carrier".to_owned()) });
+    cluster.feed(1, Input::Preflight { item: ITEM, result: Err("no token".to_owned()) });
     cluster.run(MS(5000));
 
     let kinds = |server| [0, 1, 2].map(|item| fault_on(&cluster, server, ItemRef { system: 0, item }));
@@ -47,7 +47,7 @@ fn a_preflight_that_fails_after_the_server_has_left_the_system_is_no_fault() {
     cluster.edit(0, r#"[{"change_server": {"id": "c", "change": {"systems": []}}}]"#);
     cluster.run(MS(3000));
 
-    cluster.feed(2, NodeInput::Preflight { item: ITEM, result: Err("no token".to_owned()) });
+    cluster.feed(2, Input::Preflight { item: ITEM, result: Err("no token".to_owned()) });
     cluster.run(MS(1000));
 
     assert_eq!(fault_on(&cluster, 2, ITEM), None);

@@ -82,7 +82,7 @@ impl Items {
 mod tests {
     use super::*;
     use crate::config::{IsolationPolicy, ReleaseMechanism};
-    use crate::interface::NodeInput;
+    use crate::interface::Input;
     use crate::io::Command;
     use crate::testing;
     use crate::testing::cluster::{ITEM, MS, TestCluster};
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn the_down_of_a_stray_item_is_cancelled_only_if_no_other_server_has_it() {
         let mut cluster = cluster();
-        cluster.feed(1, NodeInput::Observed { item: ITEM, present: true });
+        cluster.feed(1, Input::Observed { item: ITEM, present: true });
         cluster.run(MS(5000));
         assert!(cluster.effects.cancelled_hooks.is_empty());
 

@@ -29,7 +29,7 @@ use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::config::SystemKind;
-use crate::interface::Effect;
+use crate::interface::Output;
 use crate::io::{HookAction, HookCall, Lifetime};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
@@ -124,7 +124,7 @@ impl Items {
         item.watchdog.on_hook_started(action, why, base.cx.config.item_at(at).needs_watchdog, base.cx.now);
 
         let call = HookCall { id, item: at, action, reason: why, timeout, lifetime };
-        base.cx.emit(Effect::Hook(call));
+        base.cx.emit(Output::Hook(call));
     }
 
     /// Frees the slot of an `alive` hook that only waits, so that many addresses move as fast as

@@ -197,7 +197,8 @@ mod tests {
     use crate::base::limits;
     use crate::base::time::Time;
     use crate::config::{Interface, IpItem, ReleaseMechanism, SystemKind};
-    use crate::io::{AddressResponder, Command, HookAction, HookCall, Input, Output};
+    use crate::interface::{Effect, Input, Output};
+    use crate::io::{AddressResponder, Command, HookAction, HookCall};
     use crate::node::{Node, Start};
     use crate::testing;
 
@@ -248,8 +249,10 @@ mod tests {
             while let Some(output) = self.node.poll_output() {
                 match output {
                     Output::Hook(call) => self.hooks.push(call),
-                    Output::Event(event) => self.events.push(event),
-                    Output::Done { result, .. } => self.answers.push(result),
+                    Output::Effect(Effect::Event(event)) => self.events.push(event),
+                    Output::Response { result, .. } => {
+                        self.answers.push(result.map_err(|failure| failure.message))
+                    }
                     _ => {}
                 }
             }
@@ -272,7 +275,7 @@ mod tests {
 
         fn announce(&mut self, item: Option<&str>) -> Result<String, String> {
             let command = Command::Announce { item: item.map(str::to_owned) };
-            self.feed(Input::Command { asker: 1, command });
+            self.feed(Input::Command { request: 1, command });
             self.answers.pop().expect("an answer")
         }
 

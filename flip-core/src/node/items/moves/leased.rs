@@ -308,7 +308,9 @@ mod tests {
             config.systems[0].items = testing::items(items);
             config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = isolated);
         });
-        cluster.nodes_mut().for_each(|node| node.set_fenced(true));
+        cluster
+            .nodes_mut()
+            .for_each(|node| node.parts.set_host_state(crate::interface::HostState::Fenced(true)));
         cluster.run(Duration::from_secs(20));
         assert_eq!(cluster.holders().len(), 1);
         cluster

@@ -121,7 +121,7 @@ mod tests {
         cluster.run(3 * SECOND);
         cluster.effects.emptied.clear();
         cluster.block_hooks();
-        cluster.feed(0, crate::interface::NodeInput::Leave);
+        cluster.feed(0, crate::interface::Input::Leave);
         cluster
     }
 

@@ -1,5 +1,5 @@
+use crate::interface::Input;
 use crate::interface::ItemAction::{Pause, Start, Stop};
-use crate::interface::NodeInput;
 use crate::io::HookAction;
 use crate::report::stop::StopProgress;
 use crate::sim::fleet::StopBehavior;
@@ -69,7 +69,7 @@ fn an_earlier_pause_on_a_server_that_is_cut_off_does_not_end_a_stop() {
         let mut cluster = started();
         cluster.cut_off(&[2]);
         cluster.run(cut_for);
-        cluster.feed(2, NodeInput::ItemCommand { request: 99, item: "x".to_owned(), action: Pause });
+        cluster.feed(2, Input::ItemCommand { request: 99, item: "x".to_owned(), action: Pause });
         cluster.item_command(1, "x", Stop).unwrap();
 
         cluster.heal();

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::config::Model;
 use crate::config::index_map::IndexMap;
-use crate::config::{DigestFormat, Model};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::channel::paths::PATH_REPORT_INTERVAL;
 use crate::node::items::Items;
@@ -42,9 +42,6 @@ impl ReplicaManager {
         let old_voters_hash =
             std::mem::replace(&mut cx.voters_hash, cx.voting.voters_hash(&self.adoption.wanted));
         cx.content_hashes.update(&self.adoption.wanted);
-        if let Some(hash) = &mut cx.released_content_hash {
-            *hash = cx.content_hashes.in_format(DigestFormat::Listed);
-        }
         cx.config_changed_at = cx.now;
 
         self.replica.agreement.agreed_voters = cx.voting.set().map(|set| {

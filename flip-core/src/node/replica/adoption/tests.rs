@@ -13,7 +13,7 @@ use crate::base::event::{Event, ItemState, Reason};
 use crate::config::{
     Check, CheckKind, Config, Interface, IpItem, IsolationPolicy, Item, ReleaseMechanism, System,
 };
-use crate::interface::{NodeInput, StopReason};
+use crate::interface::{Input, StopReason};
 use crate::io::{Command, HookAction, Lifetime};
 use crate::rules::view::Liveness;
 use crate::testing;
@@ -478,7 +478,7 @@ fn a_drain_and_a_departure_outlive_a_change() {
     );
     assert!(net.holders_of("w") != [1] && net.holders_of("w").len() == 1);
     net.block_hooks();
-    net.feed(0, NodeInput::Leave);
+    net.feed(0, Input::Leave);
     for (node, me) in ['a', 'b', 'c'].into_iter().enumerate() {
         net.adopt(node, config("abc", me, &["x", "y", "z", "w", "v"]));
     }

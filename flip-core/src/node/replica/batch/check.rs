@@ -15,7 +15,7 @@ use std::sync::Arc;
 use super::{EditResults, StagedFile};
 use crate::catalog::balance::is_balanced_in_rounds;
 use crate::catalog::homes::{self, Receivers};
-use crate::catalog::{CatalogKey, CatalogTransaction, ComposedModel, EntryWarning, describe_differences};
+use crate::catalog::{CatalogKey, CatalogTransaction, ComposedConfig, EntryWarning, describe_differences};
 use crate::config::{Model, ModelSystem};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::admit::{AcceptedChange, Admission, TentativeChange};
@@ -28,7 +28,7 @@ pub(super) struct BatchDraft<'a> {
     pub(super) running: &'a Model,
     pub(super) staged: StagedFile,
     /// The config after the accepted requests; none if there are none.
-    pub(super) composed: Option<ComposedModel>,
+    pub(super) composed: Option<ComposedConfig>,
     pub(super) accepted: Vec<EditWaiter>,
     /// True if an accepted request has `--force`.
     pub(super) is_forced: bool,
@@ -230,7 +230,7 @@ impl Replica {
     pub(in crate::node::replica) fn compose_tentative(
         &mut self,
         change: &mut TentativeChange<'_>,
-    ) -> Result<ComposedModel, String> {
+    ) -> Result<ComposedConfig, String> {
         let TentativeChange { start, staged, present, .. } = *change;
         let is_file = change.is_file();
         let changes = &mut *change.changes;
@@ -251,7 +251,7 @@ impl Replica {
         let local = staged.local.as_ref().unwrap_or(&self.local);
         let composed = match self.applier.composed().filter(|_| local.is_same_for_config(&self.local)) {
             Some(composed) => composed.after(&self.catalog, local, changes.keys()),
-            None => ComposedModel::new(&self.catalog, local),
+            None => ComposedConfig::new(&self.catalog, local),
         };
         let mut composed = composed.map_err(|invalid| invalid.to_string())?;
 
@@ -273,7 +273,7 @@ impl Replica {
         &mut self,
         changes: &mut CatalogTransaction,
         running: &Model,
-        composed: &mut ComposedModel,
+        composed: &mut ComposedConfig,
     ) {
         // New members get their share of the items with this edit, except in the systems of
         // programs that embed flip, where the balancer gives it to them later.
@@ -314,9 +314,9 @@ impl Replica {
         &'c self,
         changes: &CatalogTransaction,
         start: usize,
-        composed: &'c ComposedModel,
+        composed: &'c ComposedConfig,
     ) -> impl Iterator<Item = &'c EntryWarning> + use<'c> {
-        let known = self.applier.composed().map_or(&[][..], ComposedModel::warnings);
+        let known = self.applier.composed().map_or(&[][..], ComposedConfig::warnings);
         let mut changed: BTreeSet<CatalogKey> = changes.keys().skip(start).cloned().collect();
 
         // Warnings about the list `voters` may be wrong, because the voters may agree on another

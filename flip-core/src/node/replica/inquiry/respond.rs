@@ -10,7 +10,7 @@ use super::Inspection;
 use super::trial::Trial;
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef, ServerHash};
-use crate::catalog::{CatalogTransaction, ComposedModel, FileLayer};
+use crate::catalog::{CatalogTransaction, ComposedConfig, FileLayer};
 use crate::config::scripts::ScriptRules;
 use crate::config::{CheckKind, Model};
 use crate::interface::{HostFindings, HostInspection, HostProblem};
@@ -266,7 +266,7 @@ impl Replica {
         }
         let composed = match self.applier.composed() {
             Some(composed) => composed.after(&self.catalog, &self.local, changes.keys()),
-            None => ComposedModel::new(&self.catalog, &self.local),
+            None => ComposedConfig::new(&self.catalog, &self.local),
         };
 
         changes.rollback_to(&mut self.catalog, 0);

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::base::event::Event;
 use crate::base::id::CheckRef;
-use crate::interface::{ChangeMode, ChangeOptions, NodeInput};
+use crate::interface::{ChangeMode, ChangeOptions, Input};
 use crate::io::{Command, HookAction};
 use crate::testing::cluster::{CheckFailure, MS, SECOND, TestCluster, host_ip};
 
@@ -274,7 +274,7 @@ fn begin_slow_restart(command: Command) -> (TestCluster, u64) {
     cluster.block_hooks();
 
     let (request, options) = (1000, ChangeOptions { awaits_hooks: true, ..verified() });
-    cluster.feed(VOTER, NodeInput::Change { request, command, options });
+    cluster.feed(VOTER, Input::Change { request, command, options });
     cluster.run(40 * SECOND);
     assert_eq!(cluster.responses.get(&request), None);
     (cluster, request)
@@ -293,7 +293,7 @@ fn a_change_waits_for_as_long_as_its_hooks_may_take() {
 #[test]
 fn a_reload_does_not_wait_for_hooks_while_another_file_waits() {
     let (mut cluster, request) = begin_slow_restart(reload("ens3"));
-    cluster.feed(VOTER, NodeInput::FileQueued);
+    cluster.feed(VOTER, Input::FileQueued);
     cluster.run(SECOND);
 
     let late = cluster.responses[&request].clone().unwrap_err();

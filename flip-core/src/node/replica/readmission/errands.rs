@@ -12,7 +12,7 @@ use crate::base::limits;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::catalog::Catalog;
-use crate::interface::NodeOutput;
+use crate::interface::Output;
 use crate::node::channel::ctx::Ctx;
 use crate::rules::join::{JoinStep, Joiner};
 
@@ -68,7 +68,7 @@ impl Attempt {
         self.retry_at = None;
 
         let data = joiner.question(cx.rng.random());
-        cx.emit(NodeOutput::Stream { to, data });
+        cx.emit(Output::Stream { to, data });
     }
 }
 

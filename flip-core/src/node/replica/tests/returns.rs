@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use super::*;
 use crate::base::limits;
-use crate::interface::{Effect, NodeInput, NodeOutput};
+use crate::interface::{Effect, Input, Output};
 use crate::wire::join::FIRST_PAGE_REQUEST_LEN;
 use crate::wire::message::Ping;
 
@@ -158,11 +158,11 @@ fn replayed_greetings_change_nothing_and_draw_no_more_than_they_have() {
     let (before, mut drawn) = (node.parts.fingerprint(), Vec::new());
     for n in 1..=200 {
         let from = SocketAddr::from(([10, 9, 9, n], 2200));
-        node.handle_input(NodeInput::Datagram { from, data: &greeting }, now);
-        while let Some(output) = node.next_output() {
+        node.handle(Input::Datagram { from, data: &greeting }, now);
+        while let Some(output) = node.poll_output() {
             match output {
-                NodeOutput::Stream { data, .. } => drawn.push(data.len()),
-                NodeOutput::Effect(Effect::Event(Event::Refused { .. })) => {}
+                Output::Stream { data, .. } => drawn.push(data.len()),
+                Output::Effect(Effect::Event(Event::Refused { .. })) => {}
                 other => panic!("{other:?}"),
             }
         }
@@ -177,7 +177,7 @@ fn replayed_greetings_change_nothing_and_draw_no_more_than_they_have() {
     // Two of these greetings are enough to find the cluster.
     cluster.heal();
     for at in [1, 2] {
-        cluster.feed(0, NodeInput::Datagram { from: cluster.addr(at), data: &greeting });
+        cluster.feed(0, Input::Datagram { from: cluster.addr(at), data: &greeting });
     }
     cluster.run(SECOND / 10);
     assert_eq!(cluster.voters(0), "abc");

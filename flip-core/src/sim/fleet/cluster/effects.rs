@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{MS, TestCluster};
 use crate::base::event::Reason;
 use crate::base::time::Time;
-use crate::interface::{Effect, NodeInput};
+use crate::interface::{Effect, Input};
 use crate::io::{CheckCall, CheckFault, HookAction, Neighbour};
 use crate::sim::fleet::{FleetEvent, Observation, ObservedHook, RunEvent};
 
@@ -164,7 +164,7 @@ impl TestCluster {
             }
             Observation::Effect(Effect::Refresh(call)) => effects.lifetimes.push(call.lifetime.seconds),
             Observation::Effect(Effect::PingWitness { nonce }) if !effects.without_witness.contains(&at) => {
-                fleet.feed(at, NodeInput::WitnessAnswered { nonce });
+                fleet.feed(at, Input::WitnessAnswered { nonce });
             }
             Observation::Effect(Effect::Cancel { .. }) => effects.cancelled_hooks.push(at),
             _ => {}
@@ -188,18 +188,17 @@ impl TestCluster {
                 let is_moving = effects.provider.as_mut().is_some_and(|it| !it.alive(at, fleet.now));
                 if is_moving || effects.broken == Some(at) {
                     let why = if is_moving { "the provider moves it" } else { "it is broken" };
-                    let delay = is_moving.then_some(MS(500));
-                    fleet.feed(at, NodeInput::HookDone { hook: *id, result: Err(why.into()), delay });
+                    if is_moving {
+                        fleet.feed(at, Input::HookDelay { hook: *id, delay: MS(500) });
+                    }
+                    fleet.feed(at, Input::HookDone { hook: *id, result: Err(why.into()) });
                     return None;
                 }
             }
             RunEvent::HookDone { id, action: HookAction::Down, .. }
                 if effects.is_down_broken && effects.broken == Some(at) =>
             {
-                fleet.feed(
-                    at,
-                    NodeInput::HookDone { hook: *id, result: Err("it is dead".into()), delay: None },
-                );
+                fleet.feed(at, Input::HookDone { hook: *id, result: Err("it is dead".into()) });
                 return None;
             }
             RunEvent::Checked { call, result } => *result = self.play_check(at, *call)?,

@@ -9,7 +9,7 @@ use super::{CheckAnswer, TestCluster};
 use crate::base::limits::STREAM_TIMEOUT;
 use crate::base::time::Time;
 use crate::config::Config;
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::lifecycle::ExchangeError;
 use crate::node::Start;
 use crate::node::setup::{HostSetup, NodeSetup, Protocol};
@@ -92,7 +92,7 @@ impl TestCluster {
             self.consult_referee();
         } else if !self.is_running(at) {
             self.restore(at);
-            self.handle(at, NodeInput::Timeout);
+            self.handle(at, Input::Timeout);
         }
     }
 
@@ -140,7 +140,7 @@ impl TestCluster {
 impl TestCluster {
     /// Asks a node to leave, and waits until it has.
     pub(crate) fn stop(&mut self, at: usize) {
-        self.feed(at, NodeInput::Leave);
+        self.feed(at, Input::Leave);
         self.run_until(|cluster| !cluster.is_running(at));
     }
 
@@ -179,7 +179,7 @@ impl TestCluster {
     /// inputs that waited.
     pub(crate) fn thaw(&mut self, at: usize) {
         let backlog = self.hosts[at].backlog.take().unwrap_or_default();
-        self.feed(at, NodeInput::Timeout);
+        self.feed(at, Input::Timeout);
         self.deliver_in_turn(backlog.into_iter().map(|event| (at, event)));
     }
 

@@ -2,7 +2,7 @@
 
 use crate::base::event::{Event, ItemState, Reason};
 use crate::config::{Config, IsolationPolicy};
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::io::{Command, HookAction};
 use crate::report::why::MoveKind;
 use crate::testing::cluster::{CheckAnswer, ITEM, MS, TestCluster};
@@ -28,7 +28,7 @@ fn remembered_cause(cluster: &TestCluster, at: usize) -> Option<Reason> {
 }
 
 fn set_link(cluster: &mut TestCluster, trouble: Option<&str>) {
-    cluster.feed(0, NodeInput::Usable { item: ITEM, trouble: trouble.map(str::to_owned) });
+    cluster.feed(0, Input::Usable { item: ITEM, trouble: trouble.map(str::to_owned) });
 }
 
 #[test]

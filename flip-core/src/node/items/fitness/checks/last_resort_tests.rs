@@ -7,7 +7,7 @@ use crate::config::checks::PassesOn;
 use crate::config::{
     CheckKind, Config, Failback, IsolationPolicy, RUN_HANDLERS, StartStopCommands, SystemKind, WhenAllFail,
 };
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::io::Command;
 use crate::placement::plan::{self, ClusterState, WhatIf};
 use crate::report::status::{HealthLevel, PROBLEMS_FACT};
@@ -198,8 +198,7 @@ fn beside_a_check_without_a_result_the_others_and_the_link_decide() {
         assert_eq!(cluster.holders(), [0]);
 
         if is_link {
-            cluster
-                .feed(0, NodeInput::Usable { item: ITEM, trouble: Some("eth0 has no carrier".to_owned()) });
+            cluster.feed(0, Input::Usable { item: ITEM, trouble: Some("eth0 has no carrier".to_owned()) });
         } else {
             cluster.effects.check_answers[0] = CheckAnswer::OnlyFirstRuns(false);
         }
@@ -320,7 +319,7 @@ fn a_job_that_fails_at_each_start_moves_but_an_address_does_not() {
         let item = cluster[0].config().systems[0].items[0].id;
         for _ in 0..3 {
             assert_eq!(cluster.holders(), [0]);
-            cluster.feed(0, NodeInput::CommandFailed { item, why: "the command has failed".to_owned() });
+            cluster.feed(0, Input::CommandFailed { item, why: "the command has failed".to_owned() });
             cluster.run(MS(1000));
         }
         assert_eq!(cluster.state(0), if is_job { ItemState::Failing } else { ItemState::Active });
@@ -375,7 +374,7 @@ fn a_server_that_starts_takes_nothing_from_a_sick_holder_until_its_checks_pass()
 
         cluster.events.clear();
         cluster.restore(1);
-        cluster.feed(1, NodeInput::Timeout);
+        cluster.feed(1, Input::Timeout);
         cluster.run(MS(10_000));
         let has_moved = cluster.events.iter().any(|event| matches!(event, (0, Event::Item { .. })));
         assert!(!has_moved, "{kind:?}, drained: {is_drained}: {:?}", cluster.events);

@@ -6,7 +6,7 @@ use crate::config::checks::{CheckEndpoint, DatabaseLogin, DatabaseTlsMode, Passe
 use crate::config::{
     Check, CheckKind, Config, Failback, Interface, IpItem, StartStopCommands, SystemKind, WhenAllFail,
 };
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::node::Node;
 use crate::report::status::CheckHealth;
 use crate::testing;
@@ -187,8 +187,8 @@ fn an_inconclusive_check_changes_nothing() {
 
     // The same after a restart of the daemon, which finds the item there.
     cluster.restore(0);
-    cluster.feed(0, NodeInput::Observed { item: ITEM, present: true });
-    cluster.feed(0, NodeInput::Timeout);
+    cluster.feed(0, Input::Observed { item: ITEM, present: true });
+    cluster.feed(0, Input::Timeout);
     cluster.run(MS(10_000));
     assert_eq!(cluster.holders(), [0]);
     cluster.effects.check_answers[0] = CheckAnswer::Sick;
@@ -201,7 +201,7 @@ fn answering(answers: [CheckAnswer; 3], change: impl Fn(&mut Config)) -> TestClu
     let mut cluster = TestCluster::new("abc", change);
     cluster.effects.check_answers = answers.to_vec();
     (0..3).for_each(|node| cluster.restore(node));
-    (0..3).for_each(|node| cluster.feed(node, NodeInput::Timeout));
+    (0..3).for_each(|node| cluster.feed(node, Input::Timeout));
     cluster
 }
 
@@ -469,8 +469,8 @@ fn a_restart_moves_nothing_that_is_still_there() {
     cluster.effects.check_answers[0] = CheckAnswer::Slow(300);
     cluster.events.clear();
     cluster.restore(0);
-    cluster.feed(0, NodeInput::Observed { item: ITEM, present: true });
-    cluster.feed(0, NodeInput::Timeout);
+    cluster.feed(0, Input::Observed { item: ITEM, present: true });
+    cluster.feed(0, Input::Timeout);
     cluster.run(MS(200));
     assert_eq!(cluster.holders(), [0], "though nothing is proven yet");
     cluster.run(MS(5000));

@@ -7,7 +7,7 @@ use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::config::{Config, Interface, IpItem, IsolationPolicy};
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::node::items::fitness::link_state::{ItemLinkFault, LinkFaults, LinkTransition};
 use crate::testing::cluster::{CheckAnswer, ITEM, MS, TestCluster};
 
@@ -89,11 +89,11 @@ fn cluster() -> TestCluster {
 
 fn lose(cluster: &mut TestCluster, node: usize) {
     let trouble = Some("eth0 has no carrier".to_owned());
-    cluster.feed(node, NodeInput::Usable { item: ITEM, trouble });
+    cluster.feed(node, Input::Usable { item: ITEM, trouble });
 }
 
 fn restore(cluster: &mut TestCluster, node: usize) {
-    cluster.feed(node, NodeInput::Usable { item: ITEM, trouble: None });
+    cluster.feed(node, Input::Usable { item: ITEM, trouble: None });
 }
 
 #[test]
@@ -221,7 +221,7 @@ fn items_that_are_not_in_the_config_are_ignored() {
     let mut cluster = cluster();
     let trouble = Some("?".to_owned());
     for item in [ItemRef { system: 0, item: 9 }, ItemRef { system: 9, item: 0 }] {
-        cluster.feed(0, NodeInput::Usable { item, trouble: trouble.clone() });
+        cluster.feed(0, Input::Usable { item, trouble: trouble.clone() });
     }
     assert!(cluster[0].parts.items.fitness.links.faults.is_empty());
 }

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use crate::base::event::ItemState;
-use crate::interface::{ItemAction, NodeInput};
+use crate::interface::{Input, ItemAction};
 use crate::io::Command;
 use crate::testing::cluster::{SECOND, StopBehavior, TestCluster, daemon_files};
 
@@ -58,7 +58,7 @@ fn a_planned_move_resets_only_after_the_whole_timeout() {
     for leaves in [false, true] {
         let mut cluster = started("watchdog");
         if leaves {
-            cluster.feed(0, NodeInput::Leave);
+            cluster.feed(0, Input::Leave);
         } else {
             drain(&mut cluster);
         }

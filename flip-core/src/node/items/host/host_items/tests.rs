@@ -6,8 +6,7 @@ use crate::base::event::{Event, ItemState};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
 use crate::config::{Interface, IpItem, IsolationPolicy};
-use crate::interface::NodeInput;
-use crate::io::Input;
+use crate::interface::Input;
 use crate::node::{Node, Start};
 use crate::testing;
 use crate::testing::cluster::{ITEM, MS, TestCluster};
@@ -16,7 +15,7 @@ const FOUND: &str = "10.0.0.9/24 on eth0";
 
 /// Reports to a node that its host has the item outside of flip, or no longer has it.
 fn host_has(cluster: &mut TestCluster, node: usize, has: bool) {
-    cluster.feed(node, NodeInput::HostHas { item: ITEM, found: has.then(|| FOUND.to_owned()) });
+    cluster.feed(node, Input::HostHas { item: ITEM, found: has.then(|| FOUND.to_owned()) });
 }
 
 /// Three servers with an item that has this setting for `isolated`. It is at home on the first.
@@ -114,7 +113,7 @@ fn what_a_host_has_outlives_its_daemon() {
     ] {
         let mut cluster = beside_another_tool(isolated);
         if stopped {
-            cluster.feed(1, NodeInput::Leave);
+            cluster.feed(1, Input::Leave);
             cluster.run(MS(500));
         }
         cluster.cut_off(&[1]);
@@ -281,7 +280,7 @@ fn an_item_that_comes_back_is_looked_for_anew() {
     node.handle(Input::HostHas { item, found: Some("10.0.0.9/24 on eth0".into()) }, at(1));
     assert!(node.wanted(item).is_empty());
     for (config, seconds) in [(&without, 30), (&with, 100)] {
-        node.adopt(Arc::clone(config), at(seconds));
+        node.handle(Input::Config(Arc::new((&**config).into())), at(seconds));
         node.handle(Input::Timeout, at(seconds + 50));
         while node.poll_output().is_some() {}
     }
@@ -307,6 +306,6 @@ fn a_host_publishes_that_it_no_longer_has_an_item_of_another_address() {
     let item = ItemRef { system: 0, item: 0 };
     node.handle(Input::HostHas { item, found: Some("10.0.0.8/24 on eth0".into()) }, at(20));
     assert_eq!(published(&mut node, 21), 1);
-    node.adopt(Arc::new(after), at(22));
+    node.handle(Input::Config(Arc::new(after.into())), at(22));
     assert_eq!(published(&mut node, 23), 0);
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::base::event::ItemState;
 use crate::config::{Config, WhenAllFail};
-use crate::interface::NodeInput;
+use crate::interface::Input;
 use crate::io::HookAction;
 use crate::testing::cluster::{CheckAnswer, ITEM, MS, TestCluster};
 
@@ -33,7 +33,7 @@ fn has_moved(cluster: &TestCluster) -> bool {
 
 fn set_link(cluster: &mut TestCluster, at: usize, has_carrier: bool) {
     let trouble = (!has_carrier).then(|| "eth0 has no carrier".to_owned());
-    cluster.handle(at, NodeInput::Usable { item: ITEM, trouble });
+    cluster.handle(at, Input::Usable { item: ITEM, trouble });
 }
 
 /// Runs until the item is active on another server than the first. Returns how long that took.

@@ -149,7 +149,7 @@ fn what_belongs_to_nobody_who_knows_of_it_goes_to_one_of_them() {
                 "death" => {
                     net.power_off(2);
                 }
-                _ => net.feed(2, NodeInput::Leave),
+                _ => net.feed(2, Input::Leave),
             }
             net.run(20 * SECOND);
             for item in items {

@@ -2,7 +2,7 @@ use serde_json::json;
 
 use crate::base::event::ItemState;
 use crate::base::id::ItemId;
-use crate::interface::{NodeInput, ServiceSight};
+use crate::interface::{Input, ServiceSight};
 use crate::testing::cluster::{CheckAnswer, MS, SECOND, TestCluster};
 
 /// Returns a cluster in which a has just started shop, which does not listen yet.
@@ -27,7 +27,7 @@ fn set_listening(cluster: &mut TestCluster, is_listening: bool) {
 /// Lets the driver of a report the same sight twice a second.
 fn see_for(cluster: &mut TestCluster, sight: ServiceSight, seconds: u32) {
     for _ in 0..2 * seconds {
-        cluster.feed(0, NodeInput::ServiceSeen { item: ItemId::of("services", "shop"), sight });
+        cluster.feed(0, Input::ServiceSeen { item: ItemId::of("services", "shop"), sight });
         cluster.run(MS(500));
     }
 }
@@ -85,7 +85,7 @@ fn a_crash_is_repaired_at_once_but_moves_the_service_no_sooner() {
             let (crashed_at, hooks) = (cluster.now, cluster.effects.hooks.len());
             if is_watched {
                 let item = ItemId::of("services", "shop");
-                cluster.feed(0, NodeInput::ServiceSeen { item, sight: ServiceSight::Crashed });
+                cluster.feed(0, Input::ServiceSeen { item, sight: ServiceSight::Crashed });
             }
 
             cluster.run_until(|cluster| cluster.effects.hooks.len() > hooks);

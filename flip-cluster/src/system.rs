@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::catalog::Edit;
-use flip_core::internal::Model;
+use flip_core::config::Config;
 use flip_core::internal::{Declaration, DeclarationKind, EditScope, check_system_names, is_shard_of};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -290,7 +290,7 @@ impl<T: Item> System<T> {
 
     /// Makes the edits that `plan` returns for the current config, if the items of this system may
     /// change.
-    async fn edit_items(&self, plan: impl Fn(&Model) -> Result<Vec<Edit>, Error>) -> Result<(), Error> {
+    async fn edit_items(&self, plan: impl Fn(&Config) -> Result<Vec<Edit>, Error>) -> Result<(), Error> {
         if self.kind != DeclarationKind::Spread {
             return Err(Error::invalid(format!("the items of {} are fixed; use `spread`", self.name)));
         }

@@ -16,7 +16,7 @@ pub use self::declaration::{Declaration, DeclarationConflict, DeclarationKind, E
 pub use self::member::{MemberOptions, MemberSettings, MemberTiming};
 pub use self::turns::ItemTurn;
 use crate::base::id::ItemId;
-use crate::config::Model;
+use crate::config::Config;
 use crate::node::Node;
 
 /// Returns whether an item's name is the number of one of `count` shards.
@@ -27,7 +27,7 @@ pub fn is_shard_of(item: &str, count: usize) -> bool {
 
 /// Returns the names of the items of a system; none if the config lacks it.
 #[must_use]
-pub fn item_names<'a>(config: &'a Model, system: &str) -> BTreeSet<&'a str> {
+pub fn item_names<'a>(config: &'a Config, system: &str) -> BTreeSet<&'a str> {
     let items =
         config.systems.iter().filter(|known| known.name == system).flat_map(|known| known.items.iter());
     items.filter(|item| !item.retired).map(|item| &*item.name).collect()
@@ -40,7 +40,7 @@ pub fn item_owner(node: &Node, item: ItemId, is_member: impl Fn(usize) -> bool) 
     // age. Only this member's own state counts then.
     let holders = node
         .active_holders(item)
-        .filter(|(server, _)| is_member(*server) && (node.has_quorum() || *server == node.model().me));
+        .filter(|(server, _)| is_member(*server) && (node.has_quorum() || *server == node.config().me));
 
     // If the news of a release is late, two members seem to hold an item. The owner is the member
     // that took it last.

@@ -21,7 +21,7 @@ use crate::base::id::{CheckRef, ItemId, ItemRef};
 use crate::catalog::FileLayer;
 use crate::catalog::LocalSettings;
 use crate::catalog::MergeScope;
-use crate::config::Model;
+use crate::config::Config;
 use crate::config::scripts::ScriptRules;
 use crate::io::{
     AddressResponder, CheckCall, CheckFault, Command, DrainingConnections, HookCall, Neighbour, PostCall,
@@ -57,7 +57,7 @@ pub enum Input<'a> {
     /// Another config of the same cluster, for a node without a catalog. Voters must change by one
     /// server at a time, and the next only when a quorum of the previous voters runs the last
     /// change. Otherwise two of them might grant the same lease to two servers.
-    Config(Arc<Model>),
+    Config(Arc<Config>),
 
     /// A datagram has arrived.
     Datagram { from: SocketAddr, data: &'a [u8] },
@@ -254,7 +254,7 @@ pub struct SystemFault {
 /// that config.
 #[derive(Debug)]
 pub struct HostInspection {
-    pub config: Arc<Model>,
+    pub config: Arc<Config>,
     /// The items whose interfaces, routes and files have to be there.
     pub items: Vec<ItemRef>,
     /// The health checks to run once.
@@ -380,7 +380,7 @@ pub enum ServiceSight {
 #[derive(Debug)]
 pub enum Effect {
     /// The node uses this config from here on. Positions in later inputs and outputs refer to it.
-    Config(Arc<Model>),
+    Config(Arc<Config>),
     /// Something has happened.
     Event(Event),
     /// Run the `post` hook of a system.

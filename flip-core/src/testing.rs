@@ -5,6 +5,7 @@ mod daemons;
 use std::time::Duration;
 
 use crate::base::id::ShortId;
+use crate::config::ItemList;
 use crate::config::{Check, CheckKind, ClusterKey, Config, Item, Profile, Server, System};
 pub(crate) use crate::sim::fleet::cluster;
 
@@ -35,7 +36,7 @@ pub fn config(ids: &str, me: &str) -> Config {
 }
 
 /// Returns `count` items named "0", "1", … for the system of [`config`].
-pub fn items(count: usize) -> Vec<Item> {
+pub fn items(count: usize) -> ItemList {
     (0..count).map(|n| Item::plain("test", &n.to_string())).collect()
 }
 

@@ -109,7 +109,7 @@ impl Driver {
         env: Arc<dyn Environment>,
         mut sockets: Box<dyn Sockets>,
     ) -> Self {
-        sockets.configure_by_model(node.model());
+        sockets.configure(node.config());
         let (frame_sender, frames) = mpsc::channel(32);
         let (completion_sender, completions) = mpsc::unbounded_channel();
 
@@ -457,7 +457,7 @@ impl Driver {
 
     fn apply_effect(&mut self, app: &mut impl EffectHandler, effect: Effect) {
         match &effect {
-            Effect::Config(config) => self.sockets.configure_by_model(config),
+            Effect::Config(config) => self.sockets.configure(config),
             Effect::Event(event) => {
                 if let Some(store) = &mut self.store {
                     store.note_event(event);

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use flip_core::Time;
 use flip_core::config::Config;
-use flip_core::internal::Model;
 use tokio::net::TcpListener;
 
 use crate::clock::{self, SuspendDetector, alarm::Alarm};
@@ -61,12 +60,6 @@ pub trait Sockets: Send + Sync {
     /// Opens the sockets for the additional networks of a config.
     fn configure(&mut self, _config: &Config) {}
 
-    /// Like [`Self::configure`]. flip's own sockets implement this one, which needs no copy of the
-    /// items.
-    #[doc(hidden)]
-    fn configure_by_model(&mut self, model: &Model) {
-        self.configure(&model.to_config());
-    }
     /// Returns how long the machine was suspended since the last call, if it was
     /// ([`SuspendDetector::noticed`]).
     fn suspended(&mut self) -> Option<Duration> {
@@ -181,10 +174,6 @@ impl Sockets for HostSockets {
 
     fn configure(&mut self, config: &Config) {
         self.extra_networks.configure(config);
-    }
-
-    fn configure_by_model(&mut self, model: &Model) {
-        self.extra_networks.configure(model);
     }
 
     fn suspended(&mut self) -> Option<Duration> {

@@ -98,7 +98,7 @@ pub(super) fn inspect(bundle: &mut ConfigBundle, place: &Path) -> Result<Vec<Str
         problems.splice(..0, host::problems(&bundle.config, config_dir));
     }
     problems.extend(units::problems(&bundle.config));
-    for message in secrets_in_arguments(&(&bundle.config).into()) {
+    for message in secrets_in_arguments(&bundle.config) {
         let help = "flip begins no new cluster with it";
         problems.push(HostProblem::warning(vec!["cluster".to_owned(), "system".to_owned()], message, help));
     }

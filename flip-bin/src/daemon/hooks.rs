@@ -210,7 +210,7 @@ impl Program for DaemonHooks {
         self.guard.tick(node, now);
         self.watchdog.turn(node);
 
-        self.state.checks_paused = node.model().checks_pause;
+        self.state.checks_paused = node.config().checks_pause;
 
         // The facts and the items of other servers change without an event.
         if let Some(plugins) = &self.plugins
@@ -297,7 +297,7 @@ impl DaemonHooks {
 
     /// Updates the hint about privileges that a new config needs, and logs it if it has changed.
     fn check_privileges(&mut self, node: &Node) {
-        let missing = self.privileges.missing_for(node.model());
+        let missing = self.privileges.missing_for(node.config());
         if missing != self.state.missing_privileges_hint
             && let Some(missing) = &missing
         {
@@ -310,7 +310,7 @@ impl DaemonHooks {
 /// Returns this server's new id, if it was renamed. A rename looks like this: the config no longer
 /// lists this server (`retired`), but lists another id at the same address.
 fn renamed_to(node: &Node) -> Option<&str> {
-    let config = node.model();
+    let config = node.config();
     let me = config.my();
     if !me.retired {
         return None;

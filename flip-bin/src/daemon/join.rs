@@ -107,7 +107,7 @@ pub fn enter_cluster(
 fn fault_of_new_cluster(bundle: &ConfigBundle) -> Option<String> {
     // The file of vippy need not have a secret.
     let missing_key = bundle.config.missing_key_fault().filter(|_| !bundle.files.is_converted());
-    missing_key.or_else(|| secrets_in_arguments(&(&bundle.config).into()).pop_first())
+    missing_key.or_else(|| secrets_in_arguments(&bundle.config).pop_first())
 }
 
 /// Returns the config file with the effects of `--join`, which replaces its seeds, and of

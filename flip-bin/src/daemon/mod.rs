@@ -261,7 +261,7 @@ impl Daemon {
 
         // The state from the previous run.
         let mut restored = server.restore(&Host::default(), startup, bundle.local.clone()).await?;
-        let config = Arc::new(restored.setup.config.to_config());
+        let config = Arc::clone(&restored.setup.config);
         restored.setup.host.leftovers = guard::take_leftovers(&paths.server_dir, &config)
             .context("cannot take over the records of the previous daemon")?;
         let storage_problems = restored.store.as_ref().map(StateStore::problems).unwrap_or_default();

@@ -11,8 +11,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
 use std::path::Path;
 
 use anyhow::Context;
+use flip_core::config::Config;
 use flip_core::config::privileges::{Capability, PrivilegePlan};
-use flip_core::internal::Model;
 use flip_core::status::PrivilegeStatus;
 use flip_systems::internal::privileges::{self, Identity, ProcessPrivileges};
 use rustix::fs::Mode;
@@ -29,7 +29,7 @@ pub struct RetainedPrivileges {
 
 impl RetainedPrivileges {
     /// Returns a hint if `config` needs privileges that the daemon gave up.
-    pub fn missing_for(&self, config: &Model) -> Option<String> {
+    pub fn missing_for(&self, config: &Config) -> Option<String> {
         self.plan.as_ref()?.describe_missing(&config.privilege_plan())
     }
 }

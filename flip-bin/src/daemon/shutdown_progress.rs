@@ -32,7 +32,7 @@ impl ShutdownProgress {
             return;
         }
 
-        let remaining = RemainingItems::of(&node.status(now), &node.model().my().id);
+        let remaining = RemainingItems::of(&node.status(now), &node.config().my().id);
         for item in remaining.moving.iter().take(MAX_EXPLAINED_ITEMS) {
             let Ok(why) = node.explain(item, now) else { continue };
             if why.waits.is_empty() {

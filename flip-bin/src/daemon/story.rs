@@ -87,7 +87,7 @@ impl Story {
             return;
         }
 
-        let config = node.model();
+        let config = node.config();
         let id = config.systems[call.item.system].items[call.item.item].id;
         match node.former_holder(call.item) {
             Some(server) => self.former_holders.insert(id, config.servers[server].id.clone()),

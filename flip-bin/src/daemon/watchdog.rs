@@ -105,7 +105,7 @@ impl Watchdog {
 }
 
 fn is_fenced(node: &Node, at: ItemRef) -> bool {
-    node.model().systems[at.system].items[at.item].needs_watchdog && may_be_up(node, at)
+    node.config().systems[at.system].items[at.item].needs_watchdog && may_be_up(node, at)
 }
 
 impl FencedItem {

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::Input;
+use flip_core::config::Config;
 use flip_core::event::{Event, ItemState, Reason};
 use flip_core::id::{ItemId, ItemRef};
-use flip_core::internal::Model;
 use flip_core::internal::is_shard_of;
 use flip_core::{HookAction, HookCall, Node, Time};
 use flip_runtime::clock;
@@ -49,7 +49,7 @@ pub(crate) struct Release {
 
 impl Agent {
     /// Starts or revokes a handler.
-    pub(super) fn run_hook(&mut self, node: &Node, config: &Model, call: &HookCall) -> HookProgress {
+    pub(super) fn run_hook(&mut self, node: &Node, config: &Config, call: &HookCall) -> HookProgress {
         let item = item_id(config, call.item);
         match call.action {
             HookAction::Alive => {
@@ -67,7 +67,7 @@ impl Agent {
         }
     }
 
-    fn start_handler(&mut self, node: &Node, config: &Model, at: ItemRef) -> Result<(), String> {
+    fn start_handler(&mut self, node: &Node, config: &Config, at: ItemRef) -> Result<(), String> {
         let system = &config.systems[at.system];
         let item = system.items[at.item].id;
         let name = &system.items[at.item].name;
@@ -98,7 +98,7 @@ impl Agent {
     }
 
     /// Revokes the lease of a handler. The `down` hook ends when the handler has.
-    fn revoke_handler(&mut self, config: &Model, call: &HookCall, item: ItemId) -> HookProgress {
+    fn revoke_handler(&mut self, config: &Config, call: &HookCall, item: ItemId) -> HookProgress {
         self.warm_ups.finish(item);
         // The handler gets its grace period unless the lease is over, or the runtime is blocked and
         // could not run the handler anyway.
@@ -185,7 +185,7 @@ impl Agent {
     /// all. The node takes no step for an item while its hook runs, so it could not revoke them.
     pub(super) fn end_warm_ups(&mut self, driver: &mut Driver, system: Option<&str>) {
         let node = &driver.node;
-        let system_of = |item: ItemId| Some(node.model().systems[node.item_ref(item)?.system].name.as_str());
+        let system_of = |item: ItemId| Some(node.config().systems[node.item_ref(item)?.system].name.as_str());
         let mut items = self.warm_ups.items();
         items.retain(|item| system.is_none() || system_of(*item) == system);
 
@@ -218,7 +218,7 @@ impl Agent {
     fn report_failure(&mut self, driver: &mut Driver, item: ItemId, error: &HandlerError) {
         let text = format!("the handler of {} {error}", full_name(&driver.node, item));
         if let Some(at) = driver.node.item_ref(item) {
-            let system = &driver.node.model().systems[at.system];
+            let system = &driver.node.config().systems[at.system];
             let (name, now) = (&system.items[at.item].name, self.env.now());
             self.log.handler_failed(&system.name, name, &error.to_string(), now);
             self.metrics.count_failure(&system.name);
@@ -243,7 +243,7 @@ impl Agent {
     }
 
     /// Keeps track of the items that the node has given up because their handlers failed.
-    pub(super) fn note_failing(&mut self, config: &Model, event: &Event) {
+    pub(super) fn note_failing(&mut self, config: &Config, event: &Event) {
         let Event::Item { item: at, from, to, reason } = event else { return };
         let item = item_id(config, *at);
 
@@ -291,13 +291,13 @@ pub(super) const fn hook_done(hook: u64, result: Result<(), String>) -> Input<'s
     Input::HookDone { hook, result }
 }
 
-pub(super) fn item_id(config: &Model, at: ItemRef) -> ItemId {
+pub(super) fn item_id(config: &Config, at: ItemRef) -> ItemId {
     config.systems[at.system].items[at.item].id
 }
 
 /// Returns the name of an item with that of its system.
 fn full_name(node: &Node, item: ItemId) -> String {
     let Some(at) = node.item_ref(item) else { return "a removed item".to_owned() };
-    let system = &node.model().systems[at.system];
+    let system = &node.config().systems[at.system];
     format!("{}/{}", system.name, system.items[at.item].name)
 }

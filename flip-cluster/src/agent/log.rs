@@ -2,15 +2,16 @@
 //! its commands, which a program does not have.
 
 use flip_core::Node;
+use flip_core::config::Config;
 use flip_core::event::{Event, ItemState, Transport};
-use flip_core::internal::{JOIN_ACTION, Model};
+use flip_core::internal::JOIN_ACTION;
 use flip_core::record::{EventLevel, Record};
 
 use super::Agent;
 use super::hooks::item_id;
 
 impl Agent {
-    pub(super) fn log_event(&mut self, node: &Node, config: &Model, event: &Event) {
+    pub(super) fn log_event(&mut self, node: &Node, config: &Config, event: &Event) {
         match event {
             // `report_failure` logs the failure of a handler, with its cause. A program has no
             // addresses to announce.
@@ -54,7 +55,7 @@ impl Agent {
 
     /// Logs the systems that begin or cease to wait for another version.
     pub(super) fn log_waiting_versions(&mut self, node: &Node) {
-        for (position, system) in node.model().systems.iter().enumerate() {
+        for (position, system) in node.config().systems.iter().enumerate() {
             let Some(declared) = self.systems.get_mut(&system.name) else { continue };
             let is_waiting = declared.handler.is_some() && node.waits_for_other_version(position);
             if is_waiting == declared.waits_for_other_version {
@@ -73,7 +74,7 @@ impl Agent {
 }
 
 /// Returns whether an event, which is a warning in the daemon, also occurs in a healthy program.
-fn is_harmless(event: &Event, config: &Model) -> bool {
+fn is_harmless(event: &Event, config: &Config) -> bool {
     match event {
         // The member that asks warns if the refusals last.
         Event::Asked { what, result: Err(_), .. } => what == JOIN_ACTION,

@@ -66,7 +66,7 @@ impl Metrics {
         }
 
         text.begin("flip_hook_failures_total", "counter");
-        for system in &node.model().systems {
+        for system in &node.config().systems {
             let count = self.failures.get(&system.name).copied().unwrap_or_default();
             text.sample(&[("system", &system.name), ("action", "alive")], count);
         }
@@ -78,9 +78,9 @@ impl Metrics {
 }
 
 fn encode_gauges(text: &mut Exposition, node: &Node, now: Time) {
-    let config = node.model();
+    let config = node.config();
     // No metric of the library counts exposed items.
-    let gauges = node.plain_gauges(now);
+    let gauges = node.gauges(now);
     text.begin("flip_quorum_seen", "gauge").sample(&[], node.has_quorum().into());
     text.begin("flip_quorum_size", "gauge").sample(&[], config.quorum as u64);
     text.begin("flip_leases_held", "gauge").sample(&[], gauges.leases as u64);

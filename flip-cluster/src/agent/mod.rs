@@ -42,9 +42,9 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use flip_core::HookCall;
 use flip_core::Input;
+use flip_core::config::Config;
 use flip_core::event::Event;
 use flip_core::id::ItemId;
-use flip_core::internal::Model;
 use flip_core::internal::{CommandFailure, Effect, StateWrite};
 use flip_core::{Command, Node, Time};
 use flip_runtime::driver::{CommandError, CommandReply, Driver};
@@ -79,7 +79,7 @@ use crate::test::{Instrumentation, PauseSwitch};
 /// four come from `Agent::wait` itself.
 pub(crate) enum Request {
     /// Asks for the config. The answer comes at the end of the turn, after the snapshots.
-    Config(oneshot::Sender<Arc<Model>>),
+    Config(oneshot::Sender<Arc<Config>>),
     Command(Command, CommandReply),
     ForceQuorum {
         vouches_for_seeds: bool,
@@ -133,7 +133,7 @@ struct Agent {
     log: EventLogger,
     /// The config to which the node's next output refers. Outputs name servers and items by their
     /// positions in it, and the node itself may have a newer config by then.
-    config: Option<Arc<Model>>,
+    config: Option<Arc<Config>>,
     tags: BTreeMap<String, String>,
     systems: BTreeMap<String, DeclaredSystem>,
     /// The systems that this process cannot serve, as it has told the node.
@@ -158,7 +158,7 @@ struct Agent {
     member_watchers: Vec<mpsc::Sender<()>>,
     message_watchers: Vec<mpsc::Sender<Message>>,
     /// The senders of `Request::Config`, which wait for the end of this turn.
-    config_readers: Vec<oneshot::Sender<Arc<Model>>>,
+    config_readers: Vec<oneshot::Sender<Arc<Config>>>,
     /// True if the config or the declared systems have changed in this turn.
     systems_changed: bool,
     /// True if this member has no quorum, and is not just starting.
@@ -212,7 +212,7 @@ impl Agent {
     /// Prepares the node for its first turn.
     fn attach(&mut self, driver: &mut Driver) {
         self.env = Arc::clone(&driver.env);
-        self.config = Some(Arc::clone(driver.node.model()));
+        self.config = Some(Arc::clone(driver.node.config()));
         self.report_systems(driver);
         self.report_unserved_systems(driver);
 

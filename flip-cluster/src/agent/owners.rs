@@ -13,8 +13,9 @@ mod snapshot;
 use std::sync::Arc;
 
 use flip_core::Node;
+use flip_core::config::{Config, ItemList};
 use flip_core::id::ItemId;
-use flip_core::internal::{ItemList, Model, item_owner};
+use flip_core::internal::item_owner;
 
 use self::snapshot::SystemOwners;
 pub(crate) use self::snapshot::{MembersByPosition, OwnerSnapshot};
@@ -24,7 +25,7 @@ use crate::member::Member;
 #[derive(Default)]
 pub(super) struct OwnerTable {
     /// The config that the positions refer to.
-    config: Option<Arc<Model>>,
+    config: Option<Arc<Config>>,
     systems: Vec<SystemOwners>,
     /// By server, the generation whose report counts; none unless it is a member that is up.
     reporters: Vec<Option<u64>>,
@@ -38,8 +39,8 @@ impl OwnerTable {
     /// `None` unless that is a member that is up.
     pub(super) fn update(&mut self, node: &Node, members: &[Option<Member>]) {
         let look_up = |item| item_owner(node, item, |server| members[server].is_some());
-        if self.config.as_ref().is_none_or(|known| !Arc::ptr_eq(known, node.model())) {
-            self.switch_config(node.model(), look_up);
+        if self.config.as_ref().is_none_or(|known| !Arc::ptr_eq(known, node.config())) {
+            self.switch_config(node.config(), look_up);
         }
 
         let changed_reporters = self.update_reporters(node, members);
@@ -89,7 +90,7 @@ impl OwnerTable {
 
     /// Switches to a new config. Only the owners of new items, and those that have left the config,
     /// are looked up.
-    fn switch_config(&mut self, config: &Arc<Model>, look_up: impl Fn(ItemId) -> Option<usize> + Copy) {
+    fn switch_config(&mut self, config: &Arc<Config>, look_up: impl Fn(ItemId) -> Option<usize> + Copy) {
         let previous = self.config.replace(Arc::clone(config));
         let moved_to =
             previous.map_or_else(Vec::new, |previous| previous.servers.positions_in(&config.servers));

@@ -11,8 +11,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use flip_core::catalog;
+use flip_core::config::Config;
 use flip_core::config::{self, ClusterKey, ConfigOverrides, ConfigSource, JoinConfig, SeedAddress};
-use flip_core::internal::Model;
 use flip_core::internal::{MemberOptions, MemberSettings, MemberTiming, ServerFile, can_publish_facts};
 use flip_core::wire::ring::key_id;
 
@@ -168,7 +168,7 @@ impl Settings {
 
     /// Warns if this member's `profile` or `forget_after` differs from that of the cluster's
     /// `config`. Only a new cluster takes these settings.
-    pub(super) fn warn_if_ignored(&self, config: &Model) {
+    pub(super) fn warn_if_ignored(&self, config: &Config) {
         const REMEDY: &str = "to change it, stop all members and delete their `state_dir`";
         let MemberTiming { profile, lease, forget_after } = self.timing;
 

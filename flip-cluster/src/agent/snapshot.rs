@@ -63,14 +63,14 @@ impl Agent {
             return Some(self.snapshot.earliest_next);
         }
 
-        self.snapshot.earliest_next = now + PER_MEMBER_SNAPSHOT_DELAY * node.model().servers.len() as u32;
+        self.snapshot.earliest_next = now + PER_MEMBER_SNAPSHOT_DELAY * node.config().servers.len() as u32;
         self.publish(node);
         None
     }
 
     /// Takes the snapshots now. The one of the members is kept if it is still current.
     pub(super) fn publish(&mut self, node: &Node) {
-        let config = node.model();
+        let config = node.config();
 
         let members_revision = Some((node.view().digest(), node.script_facts_revision(), node.has_quorum()));
         if self.snapshot.members_revision != members_revision {
@@ -98,7 +98,7 @@ impl Agent {
     }
 
     fn publish_members(&mut self, node: &Node) {
-        let config = node.model();
+        let config = node.config();
         let previous = self.membership.load_full();
         let by_position: MembersByPosition =
             (0..config.servers.len()).map(|position| member_at(node, position, &previous)).collect();
@@ -123,7 +123,7 @@ impl Agent {
 /// Returns the server at this position in the config, if it is a member that is up. An unchanged
 /// member is reused from the `previous` snapshot.
 fn member_at(node: &Node, position: usize, previous: &Membership) -> Option<Member> {
-    let server = &node.model().servers[position];
+    let server = &node.config().servers[position];
     let record = node.view().get(position);
 
     let previous_member = previous.members.get(&*server.id);

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use flip_core::Time;
 use flip_core::config::DEFAULT_PORT;
-use flip_core::internal::Model;
 use flip_runtime::environment::{BoxFuture, Endpoint, Environment, FilterWatch, Host, Sockets};
 use flip_runtime::net::stream::StreamEvent;
 use flip_runtime::net::udp::UdpEvent;
@@ -69,8 +68,6 @@ impl Environment for StandaloneHost {
 }
 
 impl Sockets for StandaloneHost {
-    fn configure_by_model(&mut self, _: &Model) {}
-
     fn serve(&self, _: FilterWatch, _: mpsc::Sender<StreamEvent>) -> BoxFuture<'static, ()> {
         Box::pin(pending())
     }

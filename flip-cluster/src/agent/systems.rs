@@ -10,7 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use flip_core::internal::{ModelSystem, SystemRole};
+use flip_core::config::System;
+use flip_core::internal::SystemRole;
 use flip_runtime::os::lock;
 use tokio::sync::{mpsc, watch};
 
@@ -125,7 +126,7 @@ impl DeclaredSystem {
     /// Returns a message if this process has declared another number of shards than the cluster's
     /// `system` has. It then serves none, because it would map keys to other shards than the rest
     /// of the cluster.
-    pub(super) fn shard_count_conflict(&self, system: &ModelSystem) -> Option<String> {
+    pub(super) fn shard_count_conflict(&self, system: &System) -> Option<String> {
         let own = self.shard_count?;
         let theirs = system.shard_count();
         if own == theirs {

@@ -7,7 +7,7 @@
 //! - The program's runtime is blocked, so that no handler can run.
 
 use flip_core::Input;
-use flip_core::internal::ModelSystem;
+use flip_core::config::System;
 use flip_core::internal::SystemFault;
 use flip_runtime::driver::Driver;
 
@@ -34,7 +34,7 @@ impl Agent {
     }
 
     /// Returns why this process cannot serve a system; none if it can.
-    fn fault_of(&self, system: &ModelSystem) -> Option<SystemFault> {
+    fn fault_of(&self, system: &System) -> Option<SystemFault> {
         let Some(declared) = self.systems.get(&system.name).filter(|declared| declared.handler.is_some())
         else {
             let problem = "this process has no handler for the system".to_owned();
@@ -48,7 +48,7 @@ impl Agent {
     }
 
     /// Records that a system is not served. The first time, it logs a conflict with the cluster.
-    fn note_unserved(&mut self, system: &ModelSystem) {
+    fn note_unserved(&mut self, system: &System) {
         let is_new = self.unserved.insert(system.name.clone());
         if is_new
             && let Some(declared) = self.systems.get(&system.name)

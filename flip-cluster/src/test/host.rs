@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::Time;
-use flip_core::internal::Model;
 use flip_core::io::StreamFault;
 use flip_runtime::environment::{BoxFuture, Endpoint, Environment, FilterWatch, Sockets};
 use flip_runtime::net::stream::{EXCHANGE_TIMEOUT, StreamEvent};
@@ -154,8 +153,6 @@ impl VirtualSockets {
 }
 
 impl Sockets for VirtualSockets {
-    fn configure_by_model(&mut self, _: &Model) {}
-
     fn serve(&self, _: FilterWatch, frames: mpsc::Sender<StreamEvent>) -> BoxFuture<'static, ()> {
         self.with_port(|port| port.listener = Some(frames));
         Box::pin(std::future::pending())

@@ -27,7 +27,7 @@ use crate::base::limits;
 use crate::base::member_stage::MemberStage;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::config::{Failback, ItemProperty, Model, ModelSystem, SystemKind};
+use crate::config::{Config, Failback, ItemProperty, System, SystemKind};
 use crate::placement::{self, Homes};
 
 /// A node's view of the cluster, from which it plans a round.
@@ -67,13 +67,13 @@ pub(crate) enum Pace {
 
 /// Returns whether the new members of a system get their items by rounds. In other systems, the
 /// edit that adds a member also gives it items (see `homes`).
-pub(crate) fn is_balanced_in_rounds(system: &ModelSystem) -> bool {
+pub(crate) fn is_balanced_in_rounds(system: &System) -> bool {
     system.kind == SystemKind::Shard && system.is_embedded()
 }
 
 /// Returns whether a system has many items, and no round has stored their homes yet. Until then the
 /// homes are assigned round robin, so each member that joins shifts nearly all of them.
-pub(crate) fn awaits_first_round(system: &ModelSystem) -> bool {
+pub(crate) fn awaits_first_round(system: &System) -> bool {
     is_balanced_in_rounds(system)
         && system.items.len() > limits::MAX_SMALL_CONFIG_ITEMS
         && !system.items.has_any(ItemProperty::Homed)
@@ -82,7 +82,7 @@ pub(crate) fn awaits_first_round(system: &ModelSystem) -> bool {
 /// Returns the homes that the next round stores, with the ids of their servers; none if all is
 /// even.
 pub(crate) fn next_round(
-    config: &Model,
+    config: &Config,
     catalog: &Catalog,
     source: &impl BalanceSource,
 ) -> Vec<(CatalogKey, String)> {
@@ -105,7 +105,7 @@ pub(crate) fn next_round(
 }
 
 /// Returns for each server the number of items of all systems that are assigned to it.
-fn assigned_loads(config: &Model, source: &impl BalanceSource) -> Vec<usize> {
+fn assigned_loads(config: &Config, source: &impl BalanceSource) -> Vec<usize> {
     let mut loads = vec![0; config.servers.len()];
     for system in 0..config.systems.len() {
         let homes = Homes::new(config, system);
@@ -120,14 +120,14 @@ fn assigned_loads(config: &Model, source: &impl BalanceSource) -> Vec<usize> {
 
 /// Returns false if [`next_round`] would be empty. While items move, this takes a fraction of the
 /// time.
-pub(crate) fn may_need_round(config: &Model, catalog: &Catalog, source: &impl BalanceSource) -> bool {
+pub(crate) fn may_need_round(config: &Config, catalog: &Catalog, source: &impl BalanceSource) -> bool {
     rounds(config, catalog, source).any(|round| round.needs_evening_out())
         || !next_round(config, catalog, source).is_empty()
 }
 
 /// Returns whether an item would go back to its home if that server returned.
 pub(crate) fn has_items_away_from_home(
-    config: &Model,
+    config: &Config,
     catalog: &Catalog,
     source: &impl BalanceSource,
 ) -> bool {
@@ -136,7 +136,7 @@ pub(crate) fn has_items_away_from_home(
 
 /// Returns the round of each system that has a member to give items to.
 fn rounds<'a, S: BalanceSource>(
-    config: &'a Model,
+    config: &'a Config,
     catalog: &'a Catalog,
     source: &'a S,
 ) -> impl Iterator<Item = Round<'a, S>> {
@@ -151,7 +151,7 @@ fn rounds<'a, S: BalanceSource>(
 
 /// The round of one system.
 struct Round<'a, S> {
-    config: &'a Model,
+    config: &'a Config,
     catalog: &'a Catalog,
     source: &'a S,
     system: usize,
@@ -276,7 +276,7 @@ impl<S: BalanceSource> Round<'_, S> {
 /// Returns new homes for the items whose home is about to be removed from the cluster. The present
 /// holder becomes the home, so that the removal does not move the item a second time.
 pub(crate) fn homes_after_removal(
-    config: &Model,
+    config: &Config,
     is_removed: impl Fn(usize) -> bool,
     holder: impl Fn(ItemRef) -> Option<usize>,
 ) -> Vec<(CatalogKey, String)> {
@@ -341,7 +341,7 @@ pub(crate) mod tests {
     struct Cluster {
         catalog: Catalog,
         local: LocalSettings,
-        config: Arc<Model>,
+        config: Arc<Config>,
         unavailable: Vec<usize>,
         is_served: bool,
         /// The stage of the last server.

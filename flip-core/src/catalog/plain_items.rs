@@ -32,7 +32,7 @@ pub(super) fn load_by_example(
 
     for (at, listed) in entries.systems.iter().enumerate().filter(|(at, _)| is_shortened[*at]) {
         let system = config.systems.get_mut(at).filter(|system| system.name == listed.name)?;
-        let [example] = &system.items[..] else { return None };
+        let example = system.items.get(0).filter(|_| system.items.len() == 1)?;
         // The shortcut is only for systems that an embedding program has declared, and only for
         // items without constraints on their placement (`servers`, `prefer`, `apart`).
         if !system.is_embedded() || example.placing.is_some() {

@@ -7,7 +7,7 @@
 use serde_json::{Map, Value, json};
 
 use super::parsed::{ParsedConfig, ParsedSystem};
-use super::{HookPrograms, IsolationPolicy, ModelItem, ModelSystem};
+use super::{HookPrograms, IsolationPolicy, Item, System};
 use crate::base::hash::{HashContext, finalize_u64};
 
 /// The keys of an item that say where and how flip runs it, but not what.
@@ -37,9 +37,9 @@ pub(super) fn hash_shared_settings(
     (!settings.is_empty() || commands.is_some()).then(|| hash_json(json!([settings, commands])))
 }
 
-impl ModelSystem {
+impl System {
     /// Returns the hash of an item's definition; none if its claims name no definition.
-    pub(crate) fn definition_of(&self, item: &ModelItem) -> Option<u64> {
+    pub(crate) fn definition_of(&self, item: &Item) -> Option<u64> {
         if !self.waits_for_former_items() || item.policy.isolated != IsolationPolicy::Drop {
             return None;
         }

@@ -17,7 +17,6 @@ use std::sync::Arc;
 
 use jsonc_parser::ast::Value;
 
-use super::ItemStore;
 use super::raw::JsonNode;
 use super::{Config, DEFAULT_PORT, Server};
 use crate::base::sorted_map::SortedMap;
@@ -138,7 +137,7 @@ impl ResolvedHosts {
 
     /// Returns the DNS answers that have been applied to a config.
     #[must_use]
-    pub fn in_config(config: &Config<impl ItemStore>) -> Self {
+    pub fn in_config(config: &Config) -> Self {
         let mut all = Self::default().at(config.my().addr.ip());
         for (_, host) in config.hosts() {
             all.set(&host.name, host.leads_to.to_vec());
@@ -177,7 +176,7 @@ impl ResolvedHosts {
     }
 
     /// Forgets the names that a config does not have.
-    pub(crate) fn retain_configured(&mut self, config: &Config<impl ItemStore>) {
+    pub(crate) fn retain_configured(&mut self, config: &Config) {
         let names: BTreeSet<_> = config.hosts().map(|(_, host)| &*host.name).collect();
         self.by_name.retain(|name, _| names.contains(name.as_str()));
     }
@@ -189,7 +188,7 @@ impl ResolvedHosts {
     /// order of the answers. They take the family of the first server that has a literal address,
     /// else IPv4. Two servers never get the same address, because messages for one of them would
     /// then reach the other.
-    pub fn apply(&self, config: &mut Config<impl ItemStore>) {
+    pub fn apply(&self, config: &mut Config) {
         // Most configs have no host names. Returning early keeps their list of servers shared
         // between clones.
         if config.hosts().next().is_none() {
@@ -224,7 +223,7 @@ impl ResolvedHosts {
     /// Returns what is wrong with the answer for a server's host name, and the remedy. None if the
     /// server has an address, or if there is no answer.
     #[must_use]
-    pub fn problem(&self, config: &Config<impl ItemStore>, server: usize) -> Option<(String, String)> {
+    pub fn problem(&self, config: &Config, server: usize) -> Option<(String, String)> {
         let spec = &config.servers[server];
         let name = &spec.host.as_ref()?.name;
         if spec.is_resolved() {
@@ -292,10 +291,10 @@ fn usable_addresses(
 }
 
 /// Returns the floating IPs of all items, each with the name of its item.
-fn item_addresses(config: &Config<impl ItemStore>) -> SortedMap<IpAddr, String> {
+fn item_addresses(config: &Config) -> SortedMap<IpAddr, String> {
     let mut addresses = SortedMap::new();
-    for item in config.systems.iter().flat_map(|system| system.items.views()) {
-        let Some(ip) = item.ip else { continue };
+    for item in config.systems.iter().flat_map(|system| system.items.iter()) {
+        let Some(ip) = &item.ip else { continue };
         for part in &ip.parts {
             addresses.insert(part.net.addr().to_canonical(), item.name.to_owned());
         }
@@ -329,7 +328,7 @@ pub fn own_address(sources: impl IntoIterator<Item = Option<IpAddr>>) -> Option<
     loopback.filter(|_| are_all_local)
 }
 
-impl<L: ItemStore> Config<L> {
+impl Config {
     /// Returns the servers that have a host name instead of an address, by position.
     pub fn hosts(&self) -> impl Iterator<Item = (usize, &HostName)> {
         self.servers.iter().enumerate().filter_map(|(at, server)| Some((at, server.host.as_ref()?)))

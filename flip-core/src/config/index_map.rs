@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::{ItemRef, ShortId};
 use crate::base::sorted_map::SortedMap;
-use crate::config::{Config, ItemChanges, ItemList, Model};
+use crate::config::{Config, ItemChanges, ItemList};
 
 /// The new position for each old one; none if the new config does not have it.
 #[derive(Debug)]
@@ -48,12 +48,7 @@ impl IndexMap {
     /// by their names.
     #[must_use]
     pub fn new(old: &Config, new: &Config) -> Self {
-        Self::between(&old.into(), &new.into())
-    }
-
-    /// Like [`Self::new`], for models.
-    pub(crate) fn between(old: &Model, new: &Model) -> Self {
-        let position_in = |config: &Model, name: &str| config.systems.iter().position(|it| it.name == name);
+        let position_in = |config: &Config, name: &str| config.systems.iter().position(|it| it.name == name);
         let systems: Vec<_> = old.systems.iter().map(|before| position_in(new, &before.name)).collect();
 
         let mut origins = Vec::with_capacity(new.systems.len());

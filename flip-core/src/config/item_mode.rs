@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Failback, Item, ItemProperty, Model};
+use super::{Config, Failback, Item, ItemProperty};
 use crate::base::id::ItemRef;
 
 /// The mode into which an operator has put an item.
@@ -55,7 +55,7 @@ impl Item {
     }
 }
 
-impl Model {
+impl Config {
     /// Returns the items that are stopped or paused, each with its mode.
     pub fn item_modes(&self) -> impl Iterator<Item = (ItemRef, ItemMode)> {
         let items = self.items_with(ItemProperty::StoppedOrPaused).map(|at| (at, self.item_at(at)));

@@ -8,6 +8,7 @@ use super::{
 };
 use crate::base::id::ItemId;
 use crate::base::quorum;
+use crate::config::ItemSpec;
 
 impl Config {
     /// Returns a config with these servers and systems, as the first of the servers sees it.
@@ -55,7 +56,7 @@ impl System {
             alive: alive.to_owned(),
             down: alive.replace("_up", "_down"),
             config: serde_json::Map::new(),
-            items,
+            items: items.into_iter().collect(),
             release,
             hooks: HookSettings::default(),
             orphan: (release == ReleaseMechanism::Kernel).then_some(DEFAULT_ORPHAN_TTL),
@@ -71,14 +72,10 @@ impl Item {
     /// Returns an item with a name and no settings.
     #[must_use]
     pub fn plain(system: &str, name: &str) -> Self {
-        Self {
-            name: name.to_owned(),
-            id: ItemId::of(system, name),
+        let spec = ItemSpec {
             prefer: None,
-            home: None,
             placing: None,
             policy: ItemPolicy::default(),
-            stay: None,
             mode: super::ItemMode::Running,
             stop_timeout: None,
             needs_watchdog: false,
@@ -89,7 +86,14 @@ impl Item {
             own: None,
             first: Arc::default(),
             ip: None,
+        };
+        Self {
+            name: name.to_owned(),
+            id: ItemId::of(system, name),
+            home: None,
+            stay: None,
             retired: false,
+            spec: Arc::new(spec),
         }
     }
 }

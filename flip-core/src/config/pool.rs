@@ -7,7 +7,6 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::ItemStore;
 use super::checks::url;
 use super::forms::{Confidential, Custom, FILE_PATH, Optional, Text, WholeNumber};
 use super::hooks::SCRIPT_NAME;
@@ -56,7 +55,7 @@ impl EtcdPool {
     }
 }
 
-impl<L: ItemStore> Config<L> {
+impl Config {
     /// Returns the pools of the systems in which this server takes part.
     pub fn my_pools(&self) -> impl Iterator<Item = &Arc<EtcdPool>> {
         self.pools_of(self.me)

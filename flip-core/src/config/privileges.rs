@@ -22,7 +22,6 @@ mod needs;
 use std::fmt;
 use std::time::Duration;
 
-use super::ItemStore;
 use super::forms::{Custom, OneOf, Optional};
 use super::problem::Problems;
 use super::raw::{JsonNode, abbreviate};
@@ -113,7 +112,7 @@ pub struct PrivilegePlan {
     pub programs: Option<String>,
 }
 
-impl<L: ItemStore> Config<L> {
+impl Config {
     /// Returns the changes that the daemon of this server makes to its privileges.
     #[must_use]
     pub fn privilege_plan(&self) -> PrivilegePlan {

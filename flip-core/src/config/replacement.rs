@@ -12,10 +12,9 @@
 
 use std::collections::BTreeSet;
 
-use super::ItemStore;
 use super::{Config, REPLACES, System};
 
-impl<L: ItemStore> System<L> {
+impl System {
     /// Returns the name of the system that this system replaces. The config may no longer have the
     /// replaced system.
     pub(crate) fn replaced_system(&self) -> Option<&str> {
@@ -26,7 +25,7 @@ impl<L: ItemStore> System<L> {
     }
 }
 
-impl<L: ItemStore> Config<L> {
+impl Config {
     /// Returns the systems that replace another one, or are replaced.
     pub(crate) fn versioned_systems(&self) -> Vec<usize> {
         let replaced: BTreeSet<_> = self.systems.iter().filter_map(System::replaced_system).collect();

@@ -11,7 +11,7 @@ use super::parsed::{ParsedConfig, ParsedItem, ParsedSystem};
 use super::problem::Problems;
 use super::raw::JsonNode;
 use super::scripts::{GETS_ADDRESSES, NamedScript, has_function};
-use super::{Failback, HookContext, Item, Model, System, SystemKind, handlers, reference};
+use super::{Config, Failback, HookContext, Item, System, SystemKind, handlers, reference};
 use crate::base::hash::{HashContext, finalize_u64};
 use crate::base::id::ItemRef;
 
@@ -170,7 +170,7 @@ fn reject_keys_of_ip_systems(node: &JsonNode, problems: &mut Problems) {
     }
 }
 
-impl<L> System<L> {
+impl System {
     /// Returns whether its items may have addresses that flip itself adds.
     #[doc(hidden)]
     #[must_use]
@@ -247,7 +247,7 @@ impl<L> System<L> {
     }
 }
 
-impl Model {
+impl Config {
     /// Returns a hash that changes with the settings of an item.
     pub(crate) fn definition_hash(&self, at: ItemRef) -> u64 {
         static CONTEXT: HashContext = HashContext::new("flip item definition v1");
@@ -275,7 +275,8 @@ mod tests {
         for (at, first) in keys.into_iter().enumerate() {
             for second in &keys[at..] {
                 let own = json!({"group": [{*second: "x", first: "x"}]}).as_object().cloned();
-                let item = Item { own, ..Item::plain("services", "db") };
+                let mut item = Item::plain("services", "db");
+                item.own = own;
 
                 let resource = &system.resources("db", item.own.as_ref())[0];
                 assert_eq!(ResourceKind::of_resource(resource).map(ResourceKind::key), Some(first));

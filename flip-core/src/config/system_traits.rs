@@ -26,10 +26,10 @@
 //!
 //! The answers are released behaviour, so only a new edition may change one.
 
-use super::model::ItemSpec;
-use super::{ItemStore, ReleaseMechanism, System, SystemKind};
+use super::items::ItemSpec;
+use super::{ReleaseMechanism, System, SystemKind};
 
-impl<L: ItemStore> System<L> {
+impl System {
     /// Returns whether messages speak of its items as services, which an edit restarts.
     pub(crate) const fn is_service(&self) -> bool {
         self.hooks.runs_services
@@ -114,12 +114,11 @@ mod tests {
 
     use crate::config::scripts::{GETS_ADDRESSES, RUNS_GROUPS, RUNS_SERVICES};
     use crate::config::{
-        self, ConfigOverrides, ConfigSource, EMBEDDED, Model, ModelSystem, NamedScript, RUN_HANDLERS,
-        ScriptFileStatus,
+        self, ConfigOverrides, ConfigSource, EMBEDDED, NamedScript, RUN_HANDLERS, ScriptFileStatus, System,
     };
 
     /// Loads a system of the kind that a column of the table names.
-    fn system_of(kind: &str) -> ModelSystem {
+    fn system_of(kind: &str) -> System {
         let (run_up, run_down) = RUN_HANDLERS;
         let address = |item: Value| ("ip", json!({"config": {"interface": "eth0"}, "data": [item]}));
         let (name, system) = match kind {
@@ -144,10 +143,10 @@ mod tests {
             .map(|(name, count)| NamedScript { name, found: ScriptFileStatus::Functions(&flags[..count]) });
         let overrides = ConfigOverrides { id: Some("a"), scripts: &scripts, ..ConfigOverrides::default() };
         let loaded = config::load(&ConfigSource { file: kind, text: &text.to_string() }, &overrides);
-        Model::from(&loaded.unwrap().config).systems[0].clone()
+        loaded.unwrap().config.systems[0].clone()
     }
 
-    fn answer(question: &str, system: &ModelSystem) -> bool {
+    fn answer(question: &str, system: &System) -> bool {
         match question {
             "is_service" => system.is_service(),
             "bans_failed_holders" => system.bans_failed_holders(),

@@ -18,7 +18,7 @@ use serde_json::{Map, json};
 use super::{is_shard_of, item_names};
 use crate::base::id::ItemId;
 use crate::catalog::Edit;
-use crate::config::{EMBEDDED, Model, ModelSystem, REPLACES, RUN_HANDLERS, SHARD_COUNT};
+use crate::config::{Config, EMBEDDED, REPLACES, RUN_HANDLERS, SHARD_COUNT, System};
 
 /// A system as a program declares it.
 pub struct Declaration<'a> {
@@ -76,7 +76,7 @@ impl Declaration<'_> {
     ///
     /// # Errors
     /// If the declaration contradicts the cluster.
-    pub fn edits(&self, config: &Model, scope: EditScope) -> Result<Vec<Edit>, DeclarationConflict> {
+    pub fn edits(&self, config: &Config, scope: EditScope) -> Result<Vec<Edit>, DeclarationConflict> {
         self.check(config)?;
 
         let mut edits = Vec::from_iter(self.system_edit(config, scope));
@@ -94,7 +94,7 @@ impl Declaration<'_> {
     /// If the declaration contradicts the cluster.
     pub fn edits_without_items(
         &self,
-        config: &Model,
+        config: &Config,
         scope: EditScope,
     ) -> Result<Vec<Edit>, DeclarationConflict> {
         self.check(config)?;
@@ -107,7 +107,7 @@ impl Declaration<'_> {
     ///
     /// # Errors
     /// If the two contradict each other.
-    pub fn check(&self, config: &Model) -> Result<(), DeclarationConflict> {
+    pub fn check(&self, config: &Config) -> Result<(), DeclarationConflict> {
         if let (Some(replaced), Some(system)) = (self.replaces, self.existing_system(config))
             && system.replaced_system() != Some(replaced)
         {
@@ -126,7 +126,7 @@ impl Declaration<'_> {
     }
 
     /// Returns the cluster's number of items, if they are fixed and are not the declared ones.
-    fn conflicting_item_count(&self, config: &Model) -> Option<usize> {
+    fn conflicting_item_count(&self, config: &Config) -> Option<usize> {
         // The items of such a system may change, so no list contradicts it.
         if self.kind == DeclarationKind::Spread {
             return None;
@@ -134,7 +134,7 @@ impl Declaration<'_> {
 
         // The stored number of shards is preferred to the list of items, which may not be written
         // yet.
-        let stored_count = self.existing_system(config).and_then(ModelSystem::stored_shard_count);
+        let stored_count = self.existing_system(config).and_then(System::stored_shard_count);
         if self.kind == DeclarationKind::Shards
             && let Some(count) = stored_count
         {
@@ -150,13 +150,13 @@ impl Declaration<'_> {
         Some(stored_count.unwrap_or(existing_items.len()))
     }
 
-    pub(super) fn existing_system<'c>(&self, config: &'c Model) -> Option<&'c ModelSystem> {
+    pub(super) fn existing_system<'c>(&self, config: &'c Config) -> Option<&'c System> {
         config.systems.iter().find(|system| system.name == self.name)
     }
 
     /// Returns the edit that creates the system if the config lacks it, or else rewrites it if
     /// `scope` says so.
-    fn system_edit(&self, config: &Model, scope: EditScope) -> Option<Edit> {
+    fn system_edit(&self, config: &Config, scope: EditScope) -> Option<Edit> {
         if self.existing_system(config).is_none() {
             return Some(self.creation_edit());
         }
@@ -186,7 +186,7 @@ impl Declaration<'_> {
     }
 
     /// Returns the edits that add the missing items, and rewrite the others if `scope` says so.
-    fn item_edits(&self, config: &Model, scope: EditScope) -> Vec<Edit> {
+    fn item_edits(&self, config: &Config, scope: EditScope) -> Vec<Edit> {
         let Self { name, kind, items, .. } = *self;
         let rewrites_items = matches!(scope, EditScope::Items | EditScope::All);
 
@@ -226,7 +226,7 @@ impl Declaration<'_> {
 
     /// Returns the edit that lists the system in this member's entry of `servers`, which lets the
     /// member hold its items; none if no edit is needed.
-    fn own_entry_edit(&self, config: &Model, scope: EditScope) -> Option<Edit> {
+    fn own_entry_edit(&self, config: &Config, scope: EditScope) -> Option<Edit> {
         let me = config.my();
         let mut own_systems: Vec<_> =
             me.systems.iter().map(|system| &*config.systems[*system].name).collect();
@@ -251,7 +251,7 @@ impl Declaration<'_> {
 
     /// Returns the names of the other versions of the system that the cluster has.
     #[must_use]
-    pub fn other_versions<'c>(&self, config: &'c Model) -> Vec<&'c str> {
+    pub fn other_versions<'c>(&self, config: &'c Config) -> Vec<&'c str> {
         let versions = config.versions_of(self.replaces.unwrap_or(self.name));
         let names = versions.into_iter().map(|system| config.systems[system].name.as_str());
         names.filter(|name| *name != self.name).collect()

@@ -14,7 +14,7 @@
 use std::time::Duration;
 
 use super::Declaration;
-use crate::config::Model;
+use crate::config::Config;
 
 /// All members may write at once while `missing items * members` is at most this.
 const MAX_WRITES_WITHOUT_TURNS: usize = 4_096;
@@ -34,7 +34,7 @@ const MAX_GATHERING_TIME: Duration = Duration::from_secs(15);
 impl Declaration<'_> {
     /// Returns whether the cluster lacks so many items that members take turns.
     #[must_use]
-    pub fn needs_turns(&self, config: &Model) -> bool {
+    pub fn needs_turns(&self, config: &Config) -> bool {
         let present = self.existing_system(config).map_or(0, |system| system.items.len());
         let missing = self.items.len().saturating_sub(present);
         missing * config.servers.len() > MAX_WRITES_WITHOUT_TURNS
@@ -43,7 +43,7 @@ impl Declaration<'_> {
     /// Returns how long this member waits for another member to write the system, before it writes
     /// the system itself.
     #[must_use]
-    pub fn system_delay(&self, config: &Model) -> Duration {
+    pub fn system_delay(&self, config: &Config) -> Duration {
         if self.existing_system(config).is_some() {
             Duration::ZERO
         } else {
@@ -69,7 +69,7 @@ impl ItemTurn {
     pub fn is_due(
         &mut self,
         declaration: &Declaration<'_>,
-        config: &Model,
+        config: &Config,
         is_up: impl Fn(&str) -> bool,
         waited: Duration,
     ) -> bool {

@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use crate::base::event::Event;
 use crate::base::time::Time;
-use crate::config::Model;
+use crate::config::Config;
 use crate::interface::StateWrite;
 use crate::interface::{HostState, Input};
 use crate::node::discovery::Discovery;
@@ -287,7 +287,7 @@ impl NodeParts {
     }
 
     /// Switches to another config, and then settles. Only what has changed is touched.
-    fn switch_config(&mut self, config: Arc<Model>, change: ConfigChange) {
+    fn switch_config(&mut self, config: Arc<Config>, change: ConfigChange) {
         // In a large cluster, a change that all servers make is not announced to each of them,
         // which would take a datagram for each pair.
         let is_announced_to_few =

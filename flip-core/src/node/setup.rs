@@ -14,9 +14,9 @@ use crate::base::id::{ItemRef, Peer};
 use crate::base::scale::Scale;
 use crate::base::time::Time;
 use crate::catalog::{Catalog, LocalSettings};
+use crate::config::Config;
 use crate::config::privileges::PrivilegePlan;
 use crate::config::scripts::ScriptRules;
-use crate::config::{Config, Model};
 #[cfg(doc)]
 use crate::interface::StateWrite;
 use crate::node::channel::ctx::Ctx;
@@ -41,7 +41,7 @@ use crate::wire::stored::{StoredFlags, StoredKeys, StoredVoterState};
 pub struct NodeSetup {
     /// The config to run. With a catalog, it is the result of
     /// [`load_at_start`](crate::catalog::load_at_start).
-    pub config: Arc<Model>,
+    pub config: Arc<Config>,
     /// Entropy for the session, nonces and random choices. The same setup, inputs and times give
     /// the same outputs.
     pub seed: [u8; 32],
@@ -228,7 +228,6 @@ impl Node {
     #[must_use]
     pub fn new(config: Arc<Config>, start: Start, now: Time) -> Self {
         let Start { generation, seed, keys } = start;
-        let config = Arc::new(Model::from(&*config));
         Self { parts: NodeParts::new(config, generation, seed, keys, Scale::default(), now) }
     }
 
@@ -244,7 +243,7 @@ impl Node {
 impl NodeParts {
     /// Returns the parts of a node that knows only its config and its keys.
     pub(super) fn new(
-        config: Arc<Model>,
+        config: Arc<Config>,
         generation: u64,
         seed: [u8; 32],
         stored_keys: Option<StoredKeys>,
@@ -259,7 +258,7 @@ impl NodeParts {
         let swim = Swim::new(me, &config.timing, full_mesh, StdRng::from_seed(rng.random()));
         let ring = StoredKeys::ring_for(stored_keys.clone(), &config.key);
         let keys = StoredKeys::new(&config.key, ring.clone());
-        let seals = PacketSealer::for_model(Arc::clone(&config), ring.clone(), rng.next_u64());
+        let seals = PacketSealer::new(Arc::clone(&config), ring.clone(), rng.next_u64());
 
         let leases = NodeLeases::new(&config, rng.next_u64(), now);
         let mut items = Items::new(&config, scale, now);

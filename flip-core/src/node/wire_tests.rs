@@ -272,7 +272,7 @@ fn a_listener_spends_nobodys_budget() {
 fn a_new_key_in_the_file_cuts_nobody_off() {
     let mut lan = lan_of("abc");
     for n in 0..3 {
-        let config = Config { key: ClusterKey([9; 32]), ..lan[n].config().clone() };
+        let config = Config { key: ClusterKey([9; 32]), ..Config::clone(lan[n].config()) };
         assert!(lan.machines[n].disk.keys.is_some(), "it is known which key the config had");
         lan.hosts[n].config = Some(config);
         lan.restore(n);

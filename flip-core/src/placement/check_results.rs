@@ -10,11 +10,11 @@
 //! `eligible.rs` collects the results that the servers publish, and calls `best_servers`.
 
 use crate::base::id::ItemRef;
-use crate::config::{Model, WhenAllFail};
+use crate::config::{Config, WhenAllFail};
 
 /// Returns how many results servers compare for an item: those of its checks, in the order of
-/// [`Model::item_checks`], and then that of its link. Zero if there is nothing to compare.
-pub(crate) fn compared_count(config: &Model, at: ItemRef) -> usize {
+/// [`Config::item_checks`], and then that of its link. Zero if there is nothing to compare.
+pub(crate) fn compared_count(config: &Config, at: ItemRef) -> usize {
     let checks = config.item_checks(at).count();
     if checks >= 2 && config.item_at(at).policy.when_all_fail == WhenAllFail::Keep { checks + 1 } else { 0 }
 }

@@ -25,7 +25,7 @@ use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::member_stage::MemberStage;
 use crate::base::time::Time;
-use crate::config::{ItemProperty, Model, ModelItem, SystemKind, WhenAllFail};
+use crate::config::{Config, Item, ItemProperty, SystemKind, WhenAllFail};
 use crate::placement::placed::sorted_items;
 use crate::placement::{self, HolderList, Homes, Placement, Task, check_results, sticky};
 
@@ -63,7 +63,7 @@ pub(crate) trait EligibilitySource {
 
 /// The rules for one system: which servers may hold its items now, and which ones do.
 pub(crate) struct SystemRules<'a, S> {
-    config: &'a Model,
+    config: &'a Config,
     system: usize,
     cluster: S,
     ready: Vec<bool>,
@@ -87,7 +87,7 @@ enum Candidates {
 }
 
 impl<'a, S: EligibilitySource> SystemRules<'a, S> {
-    pub(crate) fn new(config: &'a Model, system: usize, cluster: S) -> Self {
+    pub(crate) fn new(config: &'a Config, system: usize, cluster: S) -> Self {
         let spec = &config.systems[system];
         let hold_down_ends: Vec<_> = (0..config.servers.len())
             .map(
@@ -315,7 +315,7 @@ impl<'a, S: EligibilitySource> SystemRules<'a, S> {
     }
 
     /// Returns the drained servers that may hold an item as a last resort.
-    fn drained_candidates(&self, item: &ModelItem, eligibility: &ItemEligibility) -> Vec<bool> {
+    fn drained_candidates(&self, item: &Item, eligibility: &ItemEligibility) -> Vec<bool> {
         let drained = item.restrict_to_allowed_servers(&self.last_resort);
         // The second argument counts all drained servers as past their hold-down.
         eligibility.fit(&drained, &drained).unwrap_or_else(|| {

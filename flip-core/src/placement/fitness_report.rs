@@ -18,7 +18,7 @@ use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::member_stage::MemberStage;
 use crate::base::sorted_map::SortedMap;
-use crate::config::{Model, ModelSystem};
+use crate::config::{Config, System};
 use crate::placement::check_results::compared_count;
 
 /// The most markers of single items in one system. Beyond that, a server publishes no kinds for the
@@ -73,7 +73,7 @@ impl FitnessReport {
     /// config needs a new call.
     pub(crate) fn decode(
         unfit: &BTreeMap<ItemId, Fitness>,
-        config: &Model,
+        config: &Config,
         find_item: impl Fn(ItemId) -> Option<ItemRef>,
     ) -> Self {
         let is_listed = |id: ItemId| unfit.contains_key(&id);
@@ -109,7 +109,7 @@ impl FitnessReport {
     }
 
     /// Returns the list for the wire.
-    pub(crate) fn encode(&self, config: &Model) -> BTreeMap<ItemId, Fitness> {
+    pub(crate) fn encode(&self, config: &Config) -> BTreeMap<ItemId, Fitness> {
         let mut unfit = BTreeMap::new();
         let mut faults = SortedMap::<usize, SortedMap<FaultKind, Vec<ItemId>>>::new();
         for (&at, item) in &self.items {
@@ -173,7 +173,7 @@ pub(super) fn decode_stage(is_listed: impl Fn(ItemId) -> bool) -> MemberStage {
 
 /// Returns whether a server passes each of an item's [compared](compared_count) checks.
 pub(super) fn decode_check_results(
-    config: &Model,
+    config: &Config,
     at: ItemRef,
     is_listed: impl Fn(ItemId) -> bool,
 ) -> Vec<bool> {
@@ -181,7 +181,7 @@ pub(super) fn decode_check_results(
 }
 
 /// Returns the kind of fault of an item that a server lists as unfit.
-pub(super) fn decode_fault(config: &Model, at: ItemRef, is_listed: impl Fn(ItemId) -> bool) -> FaultKind {
+pub(super) fn decode_fault(config: &Config, at: ItemRef, is_listed: impl Fn(ItemId) -> bool) -> FaultKind {
     listed_kind(config.item_at(at).id, &is_listed)
         .or_else(|| listed_kind(system_subject(&config.systems[at.system]), &is_listed))
         .unwrap_or(FaultKind::Unknown)
@@ -193,7 +193,7 @@ pub(super) fn is_fault(id: ItemId) -> bool {
 }
 
 /// Returns the marker of one of an item's [compared](compared_count) checks.
-fn check_marker(config: &Model, at: ItemRef, check: usize) -> ItemId {
+fn check_marker(config: &Config, at: ItemRef, check: usize) -> ItemId {
     let (system, item) = (&config.systems[at.system], config.item_at(at));
     // No name of an item has a line feed.
     let name = match check.checked_sub(system.checks.len()) {
@@ -220,12 +220,12 @@ fn fault_marker(kind: FaultKind, subject: ItemId) -> ItemId {
     ItemId(subject.0 ^ number.wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }
 
-fn system_subject(system: &ModelSystem) -> ItemId {
+fn system_subject(system: &System) -> ItemId {
     ItemId::of(&system.name, "\nfault")
 }
 
 /// Returns the markers for the faults of a system's items.
-fn fault_markers(system: &ModelSystem, mut by_kind: SortedMap<FaultKind, Vec<ItemId>>) -> Vec<ItemId> {
+fn fault_markers(system: &System, mut by_kind: SortedMap<FaultKind, Vec<ItemId>>) -> Vec<ItemId> {
     // The marker of a system applies only to its unfit items.
     let of_unfit = by_kind.iter().filter(|(kind, _)| !kind.may_leave_fit());
     let commonest = of_unfit.max_by_key(|(_, items)| items.len()).map(|(kind, _)| *kind);
@@ -273,9 +273,9 @@ mod tests {
     fn a_report_arrives_as_it_was_sent() {
         let mut config = testing::config("ab", "a");
         config.systems[0].items = testing::items(5);
-        config.systems[0].items[1].checks = ["/x", "/y"].map(testing::program_check).into();
-        config.systems[0].items[1].policy.when_all_fail = WhenAllFail::Keep;
-        let config = Model::from(config);
+        config.systems[0].items.edit(1).checks = ["/x", "/y"].map(testing::program_check).into();
+        config.systems[0].items.edit(1).policy.when_all_fail = WhenAllFail::Keep;
+        let config = config;
 
         let items = [
             (Fitness::Unhealthy, FaultKind::Check, vec![]),

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::anti_affinity::AntiAffinity;
 use super::members;
-use crate::config::{ItemList, ItemProperty, Model, ModelItem, SystemKind};
+use crate::config::{Config, Item, ItemList, ItemProperty, SystemKind};
 
 /// The homes of one system's items, by the rules of [`homes`](super::homes). Stored homes are read
 /// from the items, so only the others cost time and memory.
@@ -37,7 +37,7 @@ enum HomeRule {
 impl Homes {
     /// With `spread_systems`, this computes the homes of all earlier systems too. So do not call it
     /// for each system, but [`Self::of_all`].
-    pub(crate) fn new(config: &Model, system: usize) -> Self {
+    pub(crate) fn new(config: &Config, system: usize) -> Self {
         if config.rules.spread_systems {
             return Self::of_all(config).nth(system).unwrap_or_default();
         }
@@ -45,7 +45,7 @@ impl Homes {
     }
 
     /// Returns the homes of each system.
-    pub(crate) fn of_all(config: &Model) -> impl Iterator<Item = Self> {
+    pub(crate) fn of_all(config: &Config) -> impl Iterator<Item = Self> {
         let mut loads = vec![0; config.servers.len()];
         (0..config.systems.len()).map(move |system| {
             let homes = Self::after(config, system, &loads);
@@ -55,7 +55,7 @@ impl Homes {
     }
 
     /// Returns the homes of a system, given each server's load from the systems before it.
-    pub(crate) fn after(config: &Model, system: usize, earlier_loads: &[usize]) -> Self {
+    pub(crate) fn after(config: &Config, system: usize, earlier_loads: &[usize]) -> Self {
         let mut members = members(config, system);
         if config.rules.spread_systems {
             members.sort_by_key(|member| earlier_loads[*member]);
@@ -64,7 +64,7 @@ impl Homes {
     }
 
     /// Returns the homes of a system whose items are assigned to `members` in this order.
-    fn over(config: &Model, system: usize, members: Vec<usize>) -> Self {
+    fn over(config: &Config, system: usize, members: Vec<usize>) -> Self {
         let spec = &config.systems[system];
         let items = spec.items.clone();
         let mut loads = vec![0; config.servers.len()];
@@ -181,12 +181,12 @@ fn compute_homes(
 
 /// Returns whether an item has no preferred server, no remembered home and no constraints.
 /// `placing` has the constraints, such as the allowed `servers` and the items to stay `apart` from.
-pub(crate) fn is_unconstrained(item: &ModelItem) -> bool {
+pub(crate) fn is_unconstrained(item: &Item) -> bool {
     item.prefer.is_none() && item.home.is_none() && item.placing.is_none()
 }
 
 /// Returns the rank of the server that an item prefers, or else of its home in the catalog.
-fn configured_home_rank(item: &ModelItem, ranks: &[Option<usize>]) -> Option<usize> {
+fn configured_home_rank(item: &Item, ranks: &[Option<usize>]) -> Option<usize> {
     let rank_of = |server: usize| ranks.get(server).copied().flatten();
     item.prefer.and_then(rank_of).or_else(|| item.home.filter(|home| item.may_be_on(*home)).and_then(rank_of))
 }
@@ -230,7 +230,8 @@ fn assign_remaining_homes(homes: &mut [Option<usize>], load: &mut [usize]) {
 }
 
 /// Returns the server with the most items, if `spread_systems` would give it fewer.
-pub(super) fn overloaded_server(config: &Model) -> Option<usize> {
+#[must_use]
+pub fn overloaded_server(config: &Config) -> Option<usize> {
     let (server, load) = busiest_home(config)?;
 
     let mut spread_config = config.clone();
@@ -240,7 +241,7 @@ pub(super) fn overloaded_server(config: &Model) -> Option<usize> {
 }
 
 /// Returns the first server that is home to the most items, and their number.
-fn busiest_home(config: &Model) -> Option<(usize, usize)> {
+fn busiest_home(config: &Config) -> Option<(usize, usize)> {
     let mut loads = vec![0usize; config.servers.len()];
     for homes in Homes::of_all(config) {
         homes.add_loads_to(&mut loads);

@@ -8,7 +8,7 @@ use crate::base::hash::mix_u64;
 use crate::base::id::{ItemId, ShortId};
 use crate::base::member_stage::MemberStage;
 use crate::base::sorted_map::SortedMap;
-use crate::config::Model;
+use crate::config::Config;
 
 /// Servers grouped by their load, so that an item finds its server without a search through all of
 /// them.
@@ -36,7 +36,7 @@ struct Candidate {
 impl ServersByLoad {
     /// Groups the servers `members`. `load` has an entry for each server of the config.
     pub(super) fn new(
-        config: &Model,
+        config: &Config,
         members: &[usize],
         load: &[usize],
         stage: impl Fn(usize) -> MemberStage,

@@ -25,20 +25,19 @@ mod home_assignment;
 mod least_loaded;
 mod placed;
 pub mod plan;
-mod released;
 mod sticky;
 
 use smallvec::{SmallVec, smallvec};
 
 use self::anti_affinity::AntiAffinity;
+pub use self::home_assignment::overloaded_server;
 use self::least_loaded::ServersByLoad;
 use crate::base::id::ItemRef;
 use crate::base::member_stage::MemberStage;
-use crate::config::{Check, Config, ItemProperty, ItemStore, Model, ModelItem, SystemKind};
+use crate::config::{Check, Config, Item, ItemProperty, SystemKind};
 pub(crate) use crate::placement::anti_affinity::conflicts_of;
 pub(crate) use crate::placement::home_assignment::{Homes, is_unconstrained};
 pub(crate) use crate::placement::placed::Placement;
-pub use crate::placement::released::{apart_from, homes, overloaded_server, place, place_sticky};
 
 /// Positions of the servers that hold an item: one for a sharded item, any number for a replicated
 /// one, none if no server may hold it.
@@ -49,7 +48,7 @@ pub(crate) type HolderList = SmallVec<[usize; 1]>;
 
 /// The items of one system that are to be placed.
 struct Task<'a> {
-    config: &'a Model,
+    config: &'a Config,
     system: usize,
     /// The servers of the system. It may lack those that are eligible for nothing.
     members: &'a [usize],
@@ -62,7 +61,7 @@ struct Task<'a> {
 }
 
 impl<'a> Task<'a> {
-    fn for_all_items(config: &'a Model, system: usize, members: &'a [usize], homes: Homes) -> Self {
+    fn for_all_items(config: &'a Config, system: usize, members: &'a [usize], homes: Homes) -> Self {
         // A retired item is placed nowhere.
         let examined = (0..config.systems[system].items.named_len()).collect();
         Self { config, system, members, stage: &|_| MemberStage::Established, homes, examined }
@@ -142,7 +141,7 @@ fn assign_items(task: &Task<'_>, eligible: impl Fn(usize, usize) -> bool) -> Ass
 
 /// Returns the servers that an item tries in this order: the one where it stays, its home, and
 /// those that it names after its home.
-fn preferred_servers(config: &Model, at: ItemRef, home: usize) -> impl Iterator<Item = usize> {
+fn preferred_servers(config: &Config, at: ItemRef, home: usize) -> impl Iterator<Item = usize> {
     let item = config.item_at(at);
     let is_member = move |server: &usize| config.takes_part(*server, at.system);
     let next = item.placing.iter().flat_map(|placing| &placing.next).copied();
@@ -152,21 +151,21 @@ fn preferred_servers(config: &Model, at: ItemRef, home: usize) -> impl Iterator<
 /// Returns the servers of a system by priority, then by listed order. Homes are assigned in this
 /// order.
 #[must_use]
-pub fn members(config: &Config<impl ItemStore>, system: usize) -> Vec<usize> {
+pub fn members(config: &Config, system: usize) -> Vec<usize> {
     let mut members: Vec<_> =
         (0..config.servers.len()).filter(|server| config.takes_part(*server, system)).collect();
     members.sort_by_key(|index| (config.servers[*index].priority, *index));
     members
 }
 
-impl Model {
+impl Config {
     /// Returns all items, in listed order.
     pub(crate) fn item_refs(&self) -> impl Iterator<Item = ItemRef> {
         let systems = self.systems.iter().enumerate();
         systems.flat_map(|(system, spec)| (0..spec.items.len()).map(move |item| ItemRef { system, item }))
     }
 
-    pub(crate) fn item_at(&self, at: ItemRef) -> &ModelItem {
+    pub(crate) fn item_at(&self, at: ItemRef) -> &Item {
         &self.systems[at.system].items[at.item]
     }
 
@@ -231,6 +230,59 @@ impl Model {
             format!("there is no server {id}; known servers: {}", known.join(", "))
         })
     }
+}
+
+/// Places all items of `system`. `eligible(server, item)` tells whether a server may hold an item
+/// now.
+///
+/// An item goes to the first eligible server among its stay (`failback`), its home, and the servers
+/// that it names after its home. The other items go, in listed order, to the eligible server with
+/// the fewest items. Ties are decided by priority, then by rendezvous hash. Two items that are to
+/// be `apart` are never on one server, even if one of them is then nowhere.
+///
+/// So if a server fails, only its items move, and when it returns, only its items come back. Loads
+/// differ by at most one if all items may be everywhere.
+#[must_use]
+pub fn place(config: &Config, system: usize, eligible: impl Fn(usize, usize) -> bool) -> Vec<Holders> {
+    let (members, homes) = (members(config, system), Homes::new(config, system));
+    let task = Task::for_all_items(config, system, &members, homes);
+
+    let placed = assign_items(&task, eligible).placed;
+    task.into_placement(placed).to_vec()
+}
+
+/// Places all items of a system as [`place`] does, but leaves an item that is not at home with its
+/// holder. If a load then differs from the even share by more than one, items move to their plain
+/// placement, one after the other. `holds(server, item)` returns whether a server has an item or is
+/// about to.
+#[must_use]
+pub fn place_sticky(
+    config: &Config,
+    system: usize,
+    eligible: impl Fn(usize, usize) -> bool,
+    holds: impl Fn(usize, usize) -> bool,
+) -> Vec<Holders> {
+    let (members, homes) = (members(config, system), Homes::new(config, system));
+    let task = Task::for_all_items(config, system, &members, homes);
+
+    let holders = |item| members.iter().copied().filter(|server| holds(*server, item)).collect();
+    let placed = sticky::assign_sticky(&task, eligible, holders);
+    task.into_placement(placed).to_vec()
+}
+
+/// Returns the home of each item of `system`.
+///
+/// 1. An item is at home on the server that it prefers, or else on the one that the catalog names.
+/// 2. Each other item with constraints gets the allowed server with the fewest items so far.
+/// 3. Each remaining item gets the server with the fewest items so far.
+///
+/// Ties are decided by priority, then by listed order, so without preferences this is round robin.
+/// With `spread_systems`, the servers with the fewest items of the systems before this one come
+/// first. Retired items have no home. The result is empty if the system has no servers or is
+/// replicated.
+#[must_use]
+pub fn homes(config: &Config, system: usize) -> Vec<usize> {
+    Homes::new(config, system).to_vec()
 }
 
 #[cfg(test)]
@@ -315,7 +367,7 @@ mod tests {
                 let preference =
                     |item: usize| Some(choice / 4usize.pow(item as u32) % 4).filter(|home| *home < 3);
                 for item in 0..items {
-                    config.systems[0].items[item].prefer = preference(item);
+                    config.systems[0].items.edit(item).prefer = preference(item);
                 }
                 let homes = homes(&config, 0);
                 assert_eq!(homes.len(), items);
@@ -343,7 +395,7 @@ mod tests {
     }
 
     fn limit(config: &mut Config, item: usize, placing: PlacementConstraints) {
-        config.systems[0].items[item].placing = Some(Arc::new(placing));
+        config.systems[0].items.edit(item).placing = Some(Arc::new(placing));
     }
 
     /// For every set of live servers and all constraints of three items on three servers: an item
@@ -370,7 +422,7 @@ mod tests {
             for up in 0..8usize {
                 let placed = place(&config, 0, |server, _| up & (1 << server) != 0);
                 for (item, mask) in masks.into_iter().chain([7]).enumerate() {
-                    let apart: Vec<_> = apart_from(&config.systems[0].items, item);
+                    let apart: Vec<_> = conflicts_of(&config.systems[0].items, item);
                     let may = mask & up;
                     let case = format!("{masks:?} up {up:b} item {item} apart {apart:?}: {placed:?}");
                     assert!(placed[item].iter().all(|server| may & (1 << server) != 0), "{case}");
@@ -392,7 +444,7 @@ mod tests {
     #[test]
     fn an_item_follows_the_order_of_its_servers() {
         let mut config = cluster(4, 3);
-        config.systems[0].items[1].prefer = Some(2);
+        config.systems[0].items.edit(1).prefer = Some(2);
         limit(&mut config, 1, PlacementConstraints { next: vec![0], ..PlacementConstraints::default() });
         let on = |up: &[usize]| place(&config, 0, |server, _| up.contains(&server))[1].clone();
         assert_eq!(
@@ -405,7 +457,7 @@ mod tests {
     #[test]
     fn one_preferred_home_of_four() {
         let mut config = cluster(2, 4);
-        config.systems[0].items[0].prefer = Some(1);
+        config.systems[0].items.edit(0).prefer = Some(1);
         assert_eq!(homes(&config, 0), [1, 0, 0, 1]);
         assert_eq!(place(&config, 0, |server, _| server == 0), vec![vec![0]; 4]);
         // A server that takes no part in the system is no item's home.

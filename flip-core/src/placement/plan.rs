@@ -19,32 +19,23 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use self::state::HypotheticalCluster;
-pub use self::state::{ClusterSnapshot, ClusterState, ItemCondition, ServerCondition};
-pub(crate) use self::takeover::{KnownFaults, unprotected_items_given_faults};
-pub use self::takeover::{TakeoverBlocker, UnprotectedItem, unprotected_items};
+pub use self::state::{ClusterState, ItemCondition, ServerCondition};
+pub(crate) use self::takeover::{KnownFaults, unprotected_items};
+pub use self::takeover::{TakeoverBlocker, UnprotectedItem};
 pub use self::what_if::WhatIf;
 use self::what_if::apply_what_if;
 use super::eligible::SystemRules;
 use super::{Holders, Homes};
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
-use crate::config::{Config, IsolationPolicy, Model, ModelItem};
+use crate::config::{Config, IsolationPolicy, Item};
 
 /// Returns the consequences for the items of `config` if all events in `what_if` happen at once.
 ///
 /// # Errors
 /// If a server or a system is unknown, or an item to add exists already. The error is one line for
 /// the operator.
-pub fn plan(config: &Config, cluster: impl Into<ClusterState>, what_if: Vec<WhatIf>) -> Result<Plan, String> {
-    plan_for_model(&config.into(), &cluster.into(), what_if)
-}
-
-/// Like [`plan`], for a model.
-pub(crate) fn plan_for_model(
-    config: &Model,
-    state_before: &ClusterState,
-    what_if: Vec<WhatIf>,
-) -> Result<Plan, String> {
+pub fn plan(config: &Config, state_before: &ClusterState, what_if: Vec<WhatIf>) -> Result<Plan, String> {
     let mut state_after = state_before.clone();
     let mut config_after = config.clone();
     let mut notes = Vec::new();
@@ -53,7 +44,7 @@ pub(crate) fn plan_for_model(
     }
 
     let placed_before = place_all(config, state_before);
-    let quorum = quorum_after(config, &state_after.present);
+    let quorum = quorum_after(config, &state_after);
     let placed_after = place_finally(&config_after, &mut state_after);
 
     let mut loads: Vec<_> = config
@@ -74,7 +65,7 @@ pub(crate) fn plan_for_model(
                 config_after.item_at(at),
                 from,
                 &placed_after[at.system][at.item],
-                &state_after.present,
+                &state_after,
             )
         };
 
@@ -101,32 +92,32 @@ pub(crate) fn plan_for_model(
     Ok(Plan { what_if, quorum, moves, unheld, loads, notes, against: Vec::new() })
 }
 
-pub(crate) fn place_all(config: &Model, state: &ClusterState) -> Vec<Vec<Holders>> {
+pub(crate) fn place_all(config: &Config, state: &ClusterState) -> Vec<Vec<Holders>> {
     Homes::of_all(config)
         .enumerate()
         .map(|(system, homes)| {
             let cluster = HypotheticalCluster { config, state, failed_server: None };
-            SystemRules::new(config, system, cluster).place(homes, state.steady).to_vec()
+            SystemRules::new(config, system, cluster).place(homes, true).to_vec()
         })
         .collect()
 }
 
 /// Like [`place_all`], after the servers have reacted to that placement: a server ends the
 /// hold-down of its health checks for an item that has no fit holder.
-fn place_finally(config: &Model, state: &mut ClusterState) -> Vec<Vec<Holders>> {
+fn place_finally(config: &Config, state: &mut ClusterState) -> Vec<Vec<Holders>> {
     let placed = place_all(config, state);
 
     let mut has_ended_any = false;
     for at in config.item_refs() {
-        let is_fit = |holder: &usize| state.present.fitness(*holder, config.item_at(at)) == Fitness::Fit;
+        let is_fit = |holder: &usize| state.fitness(*holder, config.item_at(at)) == Fitness::Fit;
         if !placed[at.system][at.item].iter().any(is_fit) {
-            has_ended_any |= state.present.end_check_hold_downs(config, at);
+            has_ended_any |= state.end_check_hold_downs(config, at);
         }
     }
     if has_ended_any { place_all(config, state) } else { placed }
 }
 
-fn quorum_after(config: &Model, present: &ClusterSnapshot) -> QuorumAfter {
+fn quorum_after(config: &Config, present: &ClusterState) -> QuorumAfter {
     let live_voters = config.voters.iter().filter(|voter| present.is_live(**voter)).count();
     QuorumAfter { live_voters, needed: config.quorum, seen: live_voters >= config.quorum }
 }
@@ -134,10 +125,10 @@ fn quorum_after(config: &Model, present: &ClusterSnapshot) -> QuorumAfter {
 /// Returns the servers of an item after the events if there is no quorum. Its key `isolated` then
 /// decides.
 fn holders_without_quorum(
-    item: &ModelItem,
+    item: &Item,
     held_before: &[usize],
     placed_with_quorum: &[usize],
-    after: &ClusterSnapshot,
+    after: &ClusterState,
 ) -> Holders {
     match item.policy.isolated {
         IsolationPolicy::Keep => {
@@ -157,26 +148,12 @@ fn no_quorum_note(quorum: &QuorumAfter) -> String {
     )
 }
 
-fn item_name(config: &Model, at: ItemRef) -> ItemName {
+fn item_name(config: &Config, at: ItemRef) -> ItemName {
     ItemName { system: config.systems[at.system].name.clone(), item: config.item_at(at).name.clone() }
 }
 
-fn server_ids(config: &Model, servers: &[usize]) -> Vec<String> {
+fn server_ids(config: &Config, servers: &[usize]) -> Vec<String> {
     servers.iter().map(|server| config.servers[*server].id.clone()).collect()
-}
-
-/// Returns the servers of every item, by system, then item.
-#[must_use]
-pub fn place(config: &Config, cluster: impl Into<ClusterState>) -> Vec<Vec<Holders>> {
-    place_all(&config.into(), &cluster.into())
-}
-
-/// Returns for each server whether it may have an item.
-#[must_use]
-pub fn eligible(config: &Config, cluster: impl Into<ClusterState>, at: ItemRef) -> Vec<bool> {
-    let (config, state) = (&Model::from(config), cluster.into());
-    SystemRules::new(config, at.system, HypotheticalCluster { config, state: &state, failed_server: None })
-        .eligible(at.item)
 }
 
 /// The answer to a question for a plan.

@@ -162,7 +162,7 @@ mod tests {
             config.systems[0].items = testing::items(rng.random_range(12..40));
             // A home is written down before others change.
             for (item, home) in homes(&config, 0).into_iter().enumerate() {
-                config.systems[0].items[item].home = Some(home);
+                config.systems[0].items.edit(item).home = Some(home);
             }
             let mut up: Vec<usize> = (0..config.servers.len()).collect();
             let mut held: Vec<Holders> = homes(&config, 0).into_iter().map(|home| vec![home]).collect();
@@ -177,7 +177,7 @@ mod tests {
             }
             for _ in 0..8 {
                 let gone = rng.random_range(0..held.len());
-                config.systems[0].items.remove(gone);
+                config.systems[0].items.rewrite(|items| items.remove(gone));
                 let mut left = held.clone();
                 left.remove(gone);
                 let is_up = |server: usize, _: usize| up.contains(&server);

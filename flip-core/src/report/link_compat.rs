@@ -91,8 +91,8 @@ mod tests {
     /// that it cannot see held. The item's home is the first server.
     fn config(config: &mut Config) {
         config.servers[2].systems.clear();
-        config.systems[0].items[0].policy.isolated = IsolationPolicy::Take;
-        let check = &mut config.systems[0].items[0].checks[0];
+        config.systems[0].items.edit(0).policy.isolated = IsolationPolicy::Take;
+        let check = &mut config.systems[0].items.edit(0).checks[0];
         (check.interval, check.timeout, check.fall) = (MS(100), MS(50), 2);
     }
 

@@ -24,7 +24,6 @@ use serde::{Deserialize, Serialize};
 use crate::base::event::{Event, ItemState};
 use crate::base::id::{CheckRef, ItemRef};
 use crate::config::Config;
-use crate::config::ItemStore;
 
 /// One event. Fields that its kind does not use are left out.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -154,27 +153,27 @@ impl Record {
     /// Creates the record of `event`, with the sequence number `seq` and the time `wall_ms`.
     /// `config` is the config that the server ran when the event happened.
     #[must_use]
-    pub fn new(event: &Event, config: &Config<impl ItemStore>, seq: u64, wall_ms: u64) -> Self {
+    pub fn new(event: &Event, config: &Config, seq: u64, wall_ms: u64) -> Self {
         Self { seq, wall_ms, ..describe::event_record(event, config) }
     }
 
-    fn with_server(mut self, config: &Config<impl ItemStore>, server: usize) -> Self {
+    fn with_server(mut self, config: &Config, server: usize) -> Self {
         self.server = Some(config.servers[server].id.clone());
         self
     }
 
-    fn with_item(mut self, config: &Config<impl ItemStore>, at: ItemRef) -> Self {
+    fn with_item(mut self, config: &Config, at: ItemRef) -> Self {
         let system = &config.systems[at.system];
         self.system = Some(system.name.clone());
-        self.item = system.items.view(at.item).map(|item| item.name.to_owned());
+        self.item = system.items.get(at.item).map(|item| item.name.to_owned());
         self
     }
 
     /// Adds a check, with its system and its item. A check of a whole system has no item.
-    fn with_check(mut self, config: &Config<impl ItemStore>, at: CheckRef) -> Self {
+    fn with_check(mut self, config: &Config, at: CheckRef) -> Self {
         let system = &config.systems[at.system];
         self.system = Some(system.name.clone());
-        self.item = at.item.and_then(|item| system.items.view(item)).map(|item| item.name.to_owned());
+        self.item = at.item.and_then(|item| system.items.get(item)).map(|item| item.name.to_owned());
         self.check = config.check(at).map(|check| check.kind.to_string());
         self
     }

@@ -18,7 +18,6 @@ use serde_json::{Map, Value};
 pub use self::bootstrap::{Bootstrap, BootstrapStep};
 pub use self::program_query::{ProgramQuery, ProgramQueryStep};
 use crate::catalog::{Catalog, CatalogKey, FileLayer};
-use crate::config::ItemStore;
 use crate::config::{ClusterKey, Config};
 use crate::wire::join::{
     JoinDirection, JoinRequest, JoinRequestFrame, JoinResponse, JoinResponseFrame, open, seal,
@@ -70,7 +69,7 @@ impl Joiner {
     /// Starts an attempt of a server to join. [`config::JoinConfig`](crate::config::JoinConfig) has
     /// the config and the entry. `attempt` must be random.
     #[must_use]
-    pub fn new(config: &Config<impl ItemStore>, entry: &Map<String, Value>, attempt: [u8; 16]) -> Self {
+    pub fn new(config: &Config, entry: &Map<String, Value>, attempt: [u8; 16]) -> Self {
         Self {
             session: JoinSession::new(&config.key, &config.cluster_id, attempt),
             id: config.my().id.clone(),
@@ -86,7 +85,7 @@ impl Joiner {
 
     /// Starts an attempt of a member to fetch the current catalog. `attempt` must be random.
     #[must_use]
-    pub fn of_member(config: &Config<impl ItemStore>, attempt: [u8; 16]) -> Self {
+    pub fn of_member(config: &Config, attempt: [u8; 16]) -> Self {
         Self { is_member: true, is_admitted: true, ..Self::new(config, &Map::new(), attempt) }
     }
 

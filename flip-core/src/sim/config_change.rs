@@ -223,20 +223,20 @@ impl SimWorld {
                         items.push(extra);
                     }
                 }
-                ConfigChange::RemoveItem(at) if len > 1 => drop(items.remove(at % len)),
+                ConfigChange::RemoveItem(at) if len > 1 => {
+                    drop(items.rewrite(|items| items.remove(at % len)))
+                }
                 ConfigChange::RedefineItem(at) if len > 0 => {
                     // Another `ip` redefines any item: an address, and also one whose hooks are
                     // programs.
-                    let system = &mut config.systems[0];
-                    let item = &mut system.items[at % len];
                     let part = crate::config::IpItem::parse(
                         &format!("10.7.{}.{}", redefined / 250, redefined % 250 + 1),
                         &crate::config::Interface::Auto,
                     );
-                    item.ip = part.ok();
-                    self.changes.redefined_items.insert(item.id);
+                    items.edit(at % len).ip = part.ok();
+                    self.changes.redefined_items.insert(items[at % len].id);
                 }
-                ConfigChange::Turn if len > 1 => items.rotate_left(1),
+                ConfigChange::Turn if len > 1 => items.rewrite(|items| items.rotate_left(1)),
                 ConfigChange::RemoveServer => {
                     let mut servers = config.servers.to_vec();
                     if servers.len() == all {

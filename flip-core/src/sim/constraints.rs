@@ -34,8 +34,8 @@ pub(super) fn apply(limits: &BTreeMap<usize, Limits>, system: &mut System) {
             next: limits.next.clone(),
             apart: apart.collect(),
         };
-        if let Some(item) = system.items.get_mut(*at) {
-            item.placing = Some(Arc::new(placing));
+        if *at < system.items.len() {
+            system.items.edit(*at).placing = Some(Arc::new(placing));
         }
     }
 }

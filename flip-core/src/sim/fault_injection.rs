@@ -290,9 +290,9 @@ impl SimWorld {
         for config in &mut configs {
             let system = &mut config.systems[0];
             if more < 0 {
-                system.items.pop();
+                system.items.rewrite(Vec::pop);
             } else if let Some(extra) = self.extra.clone()
-                && !system.items.contains(&extra)
+                && system.items.iter().all(|item| *item != extra)
             {
                 system.items.push(extra);
             }

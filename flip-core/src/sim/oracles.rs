@@ -6,7 +6,7 @@
 
 use std::cell::Cell;
 
-use crate::config::ModelItem;
+use crate::config::Item;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::demand::ItemDemand;
@@ -68,7 +68,7 @@ impl Items {
         let host_owners = self.host.host_item_owners(base);
         for (system, planned) in planned.into_iter().enumerate() {
             let spec = &base.cx.config.systems[system];
-            let is_host_owned = |item: &ModelItem| host_owners.has(item.id);
+            let is_host_owned = |item: &Item| host_owners.has(item.id);
             let has_copy = self.copies.all(base).any(|(at, ..)| at.system == system);
             if spec.trial || !(has_copy || spec.items.iter().any(is_host_owned)) {
                 let placed = self.assignment.placement(system).to_vec();

@@ -119,7 +119,7 @@ impl SimWorld {
             }
         };
 
-        self.hosts[index].config = Arc::new(setup.config.to_config());
+        self.hosts[index].config = Arc::clone(&setup.config);
         self.checker.started(index, self.now);
         self.note(Some(index), || format!("starts as generation {generation}"));
         setup.host.leftovers = self.find_leftovers(index);
@@ -657,7 +657,7 @@ impl SimWorld {
     fn apply_effect(&mut self, index: usize, effect: Effect) {
         match effect {
             Effect::Config(config) => {
-                self.hosts[index].config = Arc::new(config.to_config());
+                self.hosts[index].config = Arc::clone(&config);
                 self.report_host_addresses(index);
             }
             Effect::Event(event) => {

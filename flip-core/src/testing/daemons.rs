@@ -16,7 +16,7 @@ fn configs(ids: &str, change: impl Fn(&mut Config)) -> impl Iterator<Item = Conf
     ids.chars().map(move |id| {
         let mut config = testing::config(ids, &id.to_string());
         config.systems[0].items = testing::items(1);
-        config.systems[0].items[0].checks = vec![testing::program_check("/x")];
+        config.systems[0].items.edit(0).checks = vec![testing::program_check("/x")];
         change(&mut config);
         config
     })

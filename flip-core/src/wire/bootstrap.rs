@@ -9,7 +9,6 @@ use bincode::{Decode, Encode};
 use super::join::{self, JoinDirection};
 use super::voters::ProposalNumber;
 use crate::config::Config;
-use crate::config::ItemStore;
 
 /// Marks a frame as a [`SeedMessage`]. A join request has its kind after 32 bytes of ids, so the
 /// 33rd byte makes this an invalid kind.
@@ -48,20 +47,11 @@ pub(crate) struct SeedMessage {
 }
 
 impl SeedMessage {
-    pub(crate) fn seal(
-        &self,
-        config: &Config<impl ItemStore>,
-        direction: JoinDirection,
-        random: [u8; 24],
-    ) -> Vec<u8> {
+    pub(crate) fn seal(&self, config: &Config, direction: JoinDirection, random: [u8; 24]) -> Vec<u8> {
         join::seal(&config.key, &config.cluster_id, direction, &(FRAME_PREFIX, self), random)
     }
 
-    pub(crate) fn open(
-        config: &Config<impl ItemStore>,
-        direction: JoinDirection,
-        frame: &[u8],
-    ) -> Option<Self> {
+    pub(crate) fn open(config: &Config, direction: JoinDirection, frame: &[u8]) -> Option<Self> {
         let keys = std::iter::once(&config.key).chain(&config.accepted_key);
         let (_, content) = join::open(keys, &config.cluster_id, direction, frame)?;
         let (FRAME_PREFIX, message) = content else { return None };

@@ -19,12 +19,12 @@ use super::seal::{
 use crate::base::event::Refusal;
 use crate::base::id::ShortId;
 use crate::base::limits;
-use crate::config::Model;
+use crate::config::Config;
 
 /// Compares headers with the keys and servers that a node knows. It never changes: the node
 /// replaces it.
 pub struct HeaderFilter {
-    config: Arc<Model>,
+    config: Arc<Config>,
     /// The address at which this node listens.
     local_addr: SocketAddr,
     keys: Vec<HeaderKey>,
@@ -44,7 +44,7 @@ pub(super) struct HeaderKey {
 
 impl HeaderFilter {
     pub(super) const fn new(
-        config: Arc<Model>,
+        config: Arc<Config>,
         local_addr: SocketAddr,
         keys: Vec<HeaderKey>,
         newest_version: u8,

@@ -40,9 +40,9 @@ use chacha20poly1305::{Tag, XNonce};
 use super::filter::{HeaderFilter, HeaderKey};
 use super::ring::{KeyRing, key_id};
 use crate::base::event::Refusal;
+use crate::config::ClusterKey;
 use crate::config::Config;
 use crate::config::index_map::IndexMap;
-use crate::config::{ClusterKey, Model};
 #[cfg(any(test, feature = "sweeps"))]
 use crate::sim::cipher::SimCipher as XChaCha20Poly1305;
 
@@ -65,7 +65,7 @@ pub(super) const AAD_LEN: usize = HEADER_LEN + 18;
 
 /// Seals the packets of this process, and opens those of others.
 pub struct PacketSealer {
-    config: Arc<Model>,
+    config: Arc<Config>,
     /// The cluster's keys: several during a key rotation. All of them open packets, and the
     /// *active* one is the default for sealing.
     ring: KeyRing,
@@ -115,11 +115,6 @@ impl PacketSealer {
     /// Creates the sealer of this node. `session` must be random and never used before.
     #[must_use]
     pub fn new(config: Arc<Config>, ring: KeyRing, session: u64) -> Self {
-        Self::for_model(Arc::new(Model::from(&*config)), ring, session)
-    }
-
-    /// Like [`Self::new`], for a model.
-    pub(crate) fn for_model(config: Arc<Model>, ring: KeyRing, session: u64) -> Self {
         let local_addr = config.my().addr;
         let filter = Arc::new(HeaderFilter::new(Arc::clone(&config), local_addr, Vec::new(), WIRE_VERSION));
         let mut sealer = Self {
@@ -214,11 +209,6 @@ impl PacketSealer {
 
     /// Switches to another config of the same cluster.
     pub fn reindex(&mut self, to: &IndexMap, config: Arc<Config>) {
-        self.switch_model(to, Arc::new(Model::from(&*config)));
-    }
-
-    /// Like [`Self::reindex`], for a model.
-    pub(crate) fn switch_model(&mut self, to: &IndexMap, config: Arc<Model>) {
         for KeyMaterial { wire: _, id: _, mac: _, key: _, ciphers } in &mut self.keys {
             to.by_server(ciphers);
         }
@@ -476,7 +466,7 @@ mod tests {
         let ring = KeyRing::new(moved.key.clone());
         assert!(open(&mut PacketSealer::new(Arc::new(moved.clone()), ring, 7), &data).is_err());
         let mut b = seals("abc", "b");
-        b.reindex(&IndexMap::new(&b.config.to_config(), &moved), Arc::new(moved));
+        b.reindex(&IndexMap::new(&b.config, &moved), Arc::new(moved));
         assert!(open(&mut b, &data).is_ok(), "it listens where it did");
     }
 

@@ -6,7 +6,6 @@
 use std::fmt;
 
 pub use crate::base::codec::CorruptFile;
-use crate::config::ItemStore;
 use crate::config::{ClusterKey, Config};
 use crate::wire::message::Flag;
 use crate::wire::ring::KeyRing;
@@ -85,7 +84,7 @@ impl StoredKeys {
     /// `also_accept`, this member cannot tell which secret the others use. So it gets a ring with
     /// both. That ring has version 0 and is never sent to others, because the stored secret may
     /// have leaked.
-    pub(crate) fn for_library(self, config: &Config<impl ItemStore>) -> Option<Self> {
+    pub(crate) fn for_library(self, config: &Config) -> Option<Self> {
         if self.ring.stamp().version > 0 {
             return Some(self);
         }

@@ -43,7 +43,7 @@ impl Driver {
         // The node may wait for successors to take its items, and then runs the `down` hooks, for
         // which the application may ask for extra time (`grace_period`). The node hands over its
         // vote in parallel, so the longer of the two times counts.
-        let hook_time = self.node.model().timing.hook_timeout + app.grace_period();
+        let hook_time = self.node.config().timing.hook_timeout + app.grace_period();
         let handover_time = (HANDOVER_TIMEOUT + hook_time).max(self.node.vote_handover_timeout());
 
         let handover_deadline = shutdown.began_at + handover_time;

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use flip_core::config::{Config, ItemStore};
+use flip_core::config::Config;
 use tokio::sync::mpsc;
 
 use crate::net::udp::{RECV_BUFFER_SIZE, UdpEvent, UdpPort};
@@ -41,7 +41,7 @@ impl ExtraNetworks {
     }
 
     /// Opens what a config needs, and closes the rest. Call it within a tokio runtime.
-    pub(crate) fn configure(&mut self, config: &Config<impl ItemStore>) {
+    pub(crate) fn configure(&mut self, config: &Config) {
         let own = &config.my().more;
         self.ports.retain(|address, _| own.contains(address));
         self.port_by_peer.clear();

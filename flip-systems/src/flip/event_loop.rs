@@ -12,7 +12,6 @@
 //! that survive a change of the config, which `locate` and `position_of` translate.
 
 mod bus;
-mod config_copies;
 mod events;
 mod hooks;
 mod host_access;
@@ -28,7 +27,7 @@ use flip_core::HookCall;
 use flip_core::Input;
 use flip_core::config::Config;
 use flip_core::id::{ItemId, ItemRef};
-use flip_core::internal::{Effect, HostFindings, HostState, Model, ResourceCopy, StateWrite};
+use flip_core::internal::{Effect, HostFindings, HostState, ResourceCopy, StateWrite};
 use flip_core::record::MoveCauses;
 use flip_core::status::Status;
 use flip_core::{CheckFault, Neighbour, Node, Time};
@@ -38,7 +37,6 @@ use flip_runtime::internal::{EffectHandler, RestoredNode};
 use tokio::sync::mpsc;
 
 use self::bus::BusOutput;
-use self::config_copies::ConfigCopies;
 use self::hooks::{HookCompletion, RunningHook};
 use self::host_access::HostAccess;
 use super::handle::{LifecycleRequest, LoopInbox, LoopRequest};
@@ -130,7 +128,6 @@ pub(super) struct EventLoopSetup {
 /// Everything that serves a running node. The node itself belongs to the `Driver`.
 pub(super) struct EventLoop {
     config: Arc<Config>,
-    config_copies: ConfigCopies,
     /// The handlers for systems that are opened later.
     registry: Registry,
     systems: Systems,
@@ -176,7 +173,6 @@ impl EventLoop {
         Self {
             metrics: Metrics::new(&config, clock::now()),
             config,
-            config_copies: ConfigCopies::default(),
             registry,
             systems,
             witness,
@@ -494,8 +490,7 @@ impl EventLoop {
     }
 
     /// Switches everything that uses positions to another config, before the next output.
-    fn apply_config(&mut self, node: &Node, model: Arc<Model>) {
-        let config = self.config_copies.next(model);
+    fn apply_config(&mut self, node: &Node, config: Arc<Config>) {
         for (system, error) in self.systems.adopt(&self.registry, &config) {
             tracing::error!(system, %error, "cannot initialize the newly added items of this system");
         }

@@ -8,8 +8,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use flip_core::config::CheckKind;
+use flip_core::config::Config;
 use flip_core::id::ItemRef;
-use flip_core::internal::{HostFindings, HostInspection, HostProblem, Model, without_arguments};
+use flip_core::internal::{HostFindings, HostInspection, HostProblem, without_arguments};
 use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::check::Checks;
@@ -35,7 +36,7 @@ pub(super) async fn carry_out(
 
     // Reading files, and copying a large config, would hold up the event loop.
     let inspected =
-        spawn_blocking(move || (inspect(&config, &items), has_trial.then(|| Arc::new(config.to_config()))));
+        spawn_blocking(move || (inspect(&config, &items), has_trial.then(|| Arc::clone(&config))));
     // After a panic, nothing is known against the items.
     let (problems, config) = inspected.await.unwrap_or_default();
     let mut findings = HostFindings { problems, ..HostFindings::default() };
@@ -64,7 +65,7 @@ pub(super) async fn carry_out(
 }
 
 /// Returns the first problem of each item that has one.
-fn inspect(config: &Model, items: &[ItemRef]) -> Vec<HostProblem> {
+fn inspect(config: &Config, items: &[ItemRef]) -> Vec<HostProblem> {
     // Without the kernel's lists, nothing is known against an address.
     #[cfg(feature = "ip")]
     let mut network = {
@@ -102,7 +103,7 @@ struct HostFiles<'c> {
 
 impl<'c> HostFiles<'c> {
     /// Checks what an item's hooks and health checks need.
-    fn check_item(&mut self, config: &'c Model, at: ItemRef) -> Result<(), String> {
+    fn check_item(&mut self, config: &'c Config, at: ItemRef) -> Result<(), String> {
         let system = &config.systems[at.system];
         if let Some(programs) = &system.hooks.programs {
             self.check_program(&programs.alive.path)?;

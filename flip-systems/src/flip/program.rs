@@ -107,7 +107,7 @@ pub trait Program: Send {
     /// Returns the future that runs in the place of a system's hook.
     #[doc(hidden)]
     fn wrap_hook(&mut self, node: &Node, call: &HookCall, hook: HookFuture) -> HookFuture {
-        let needs_watchdog = node.model().systems[call.item.system].items[call.item.item].needs_watchdog;
+        let needs_watchdog = node.config().systems[call.item.system].items[call.item.item].needs_watchdog;
         if needs_watchdog && call.action == flip_core::HookAction::Alive {
             return Box::pin(async { Err("`fence` needs the daemon, which arms the watchdog".to_owned()) });
         }

@@ -67,7 +67,7 @@ impl ProgramState {
         };
 
         Ok(NodeSetup {
-            config: Arc::new((&**config).into()),
+            config: Arc::new(Config::clone(config)),
             seed,
             generation,
             wall_clock_ms: clock::wall_millis(),

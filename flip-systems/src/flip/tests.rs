@@ -400,9 +400,9 @@ fn a_node_that_runs_takes_another_config() {
 
         // A new item is added before the existing one, and a new system before the existing one.
         let mut config = (*node.config()).clone();
-        config.systems[0].items.insert(0, Item::plain("m", "new"));
+        config.systems[0].items.rewrite(|items| items.insert(0, Item::plain("m", "new")));
         let mut more = config.systems[0].clone();
-        (more.name, more.items) = ("more".to_owned(), vec![Item::plain("more", "x")]);
+        (more.name, more.items) = ("more".to_owned(), [Item::plain("more", "x")].into_iter().collect());
         config.systems.insert(0, more);
         config.servers[0].systems = vec![0, 1];
         node.adopt(config.clone()).await;
@@ -425,7 +425,7 @@ fn a_node_that_runs_takes_another_config() {
 
         // Both are removed again.
         config.systems.remove(0);
-        config.systems[0].items.remove(0);
+        config.systems[0].items.rewrite(|items| items.remove(0));
         config.servers[0].systems = vec![0];
         node.adopt(config).await;
         while memory.up().len() > 1 {

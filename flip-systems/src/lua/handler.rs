@@ -294,7 +294,7 @@ impl System for LuaSystem {
             let before = &settings.items[at];
             let is_redefined = before.own != item.own || before.needs_watchdog != item.needs_watchdog;
             let has_changed = has_new_settings || has_new_eligibility || is_redefined;
-            settings.items[at].clone_from(item);
+            settings.items.edit(at).clone_from(item);
 
             if has_changed && let Some(preflights) = &self.preflights {
                 preflights.restart(at);

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::config::System;
-use flip_core::internal::{ModelSystem, ScriptRules};
+use flip_core::internal::ScriptRules;
 use mlua::{FromLuaMulti as _, LuaString};
 use serde_json::{Map, Value};
 
@@ -40,13 +40,13 @@ impl<F> fmt::Debug for RulesOf<F> {
 }
 
 impl<F: Fn(&str) -> Option<Arc<Script>> + Send + Sync> ScriptRules for RulesOf<F> {
-    fn validate(&self, system: &ModelSystem) -> Result<(), String> {
+    fn validate(&self, system: &System) -> Result<(), String> {
         // Few scripts can object, and a copy of all items is costly.
         let may_object = |it: &Arc<Script>| it.has_function(VALIDATE_FUNCTION) || it.problem().is_some();
         if !scripts_of(system, &*self.0).iter().any(may_object) {
             return Ok(());
         }
-        validate(&system.to_system(), &*self.0)
+        validate(system, &*self.0)
     }
 
     fn has_settings_section(&self, script: &str) -> bool {
@@ -79,10 +79,7 @@ impl Scripts {
 }
 
 /// Returns the scripts that a system names for its hooks and its pool, each once.
-pub(super) fn scripts_of<L>(
-    system: &System<L>,
-    find: impl Fn(&str) -> Option<Arc<Script>>,
-) -> Vec<Arc<Script>> {
+pub(super) fn scripts_of(system: &System, find: impl Fn(&str) -> Option<Arc<Script>>) -> Vec<Arc<Script>> {
     let hooks = &system.hooks;
     let others = [&hooks.via, &hooks.pool, &hooks.post].into_iter().flatten();
 

@@ -9,6 +9,7 @@ mod lua;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
+use flip_core::Start;
 use flip_core::catalog::{self, LocalSettings};
 use flip_core::config::{self, Config, ConfigOverrides, ConfigSource};
 use flip_core::internal::codec;
@@ -94,7 +95,7 @@ fn fresh() -> Node {
     let (file, local) = catalog::open(CLUSTER, config, &[]);
     let catalog = catalog::Catalog::new(file);
     let setup = NodeSetup {
-        config: Arc::new((&**config).into()),
+        config: Arc::clone(config),
         seed: [7; 32],
         generation: 7,
         wall_clock_ms: 0,

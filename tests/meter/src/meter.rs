@@ -229,7 +229,7 @@ impl Instrumentation for Meter {
 
         let account = &mut accounts[poll.member];
         account.longest_turn = account.longest_turn.max(turn);
-        account.is_voter = node.model().voters.contains(&node.model().me);
+        account.is_voter = node.config().voters.contains(&node.config().me);
         account.generation = node.generation();
         account.counters.clone_from(node.counters());
     }

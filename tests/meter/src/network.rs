@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::Time;
-use flip_core::internal::Model;
 use flip_runtime::environment::{BoxFuture, Endpoint, Environment, FilterWatch, Sockets};
 use flip_runtime::net::stream::StreamEvent;
 use flip_runtime::net::udp::UdpEvent;
@@ -149,8 +148,6 @@ impl MeteredSockets {
 }
 
 impl Sockets for MeteredSockets {
-    fn configure_by_model(&mut self, _: &Model) {}
-
     fn serve(&self, filter: FilterWatch, frames: mpsc::Sender<StreamEvent>) -> BoxFuture<'static, ()> {
         self.inner.serve(filter, frames)
     }

@@ -296,7 +296,7 @@ impl GuardState {
         self.start_error = self.keep_process_running().err();
 
         // An address with `via` is silenced by the fence, so it is no reason to kill the daemon.
-        let config = node.model();
+        let config = node.config();
         let by_hook = self
             .items
             .values()

@@ -8,8 +8,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use flip_core::config::ItemList;
 use flip_core::id::ItemId;
-use flip_core::internal::ItemList;
 
 use super::column::OwnerColumn;
 use crate::member::Member;

@@ -23,13 +23,13 @@ use crate::catalog::effective::EffectiveEntries;
 use crate::catalog::entry::{CatalogKey, LamportStamp};
 use crate::catalog::local::LocalSettings;
 use crate::catalog::store::Catalog;
-use crate::config::{ItemList, ItemProperty, ModelItem, bounds};
+use crate::config::{Item, ItemList, ItemProperty, bounds};
 
 /// The changed items, loaded without the others.
 #[derive(Default)]
 struct LoadedItems {
     /// By the position of the system: the items with their creation stamps, the oldest first.
-    by_system: SortedMap<usize, Vec<(LamportStamp, ModelItem)>>,
+    by_system: SortedMap<usize, Vec<(LamportStamp, Item)>>,
     /// The length that they add to the rendered config.
     text_len: usize,
     warnings: Vec<EntryWarning>,
@@ -60,7 +60,7 @@ impl ComposedConfig {
             };
 
             let new_items = loaded.by_system.remove(&at).unwrap_or_default();
-            let born = |item: &ModelItem| {
+            let born = |item: &Item| {
                 Some(catalog.active(&CatalogKey::Item(system.name.clone(), item.name.clone()))?.born)
             };
             let mut items = splice_items(&system.items, self.file_item_counts[at]?, patch, new_items, born)?;
@@ -179,8 +179,8 @@ fn splice_items(
     items: &ItemList,
     file_count: usize,
     patch: &SystemPatch<'_>,
-    new_items: Vec<(LamportStamp, ModelItem)>,
-    born: impl Fn(&ModelItem) -> Option<LamportStamp>,
+    new_items: Vec<(LamportStamp, Item)>,
+    born: impl Fn(&Item) -> Option<LamportStamp>,
 ) -> Option<ItemList> {
     let changed = positions_of(items, &patch.items);
     let mut spliced = items.clone();

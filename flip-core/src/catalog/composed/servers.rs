@@ -26,7 +26,7 @@ use crate::catalog::effective::EffectiveEntries;
 use crate::catalog::entry::CatalogKey;
 use crate::catalog::local::LocalSettings;
 use crate::catalog::store::Catalog;
-use crate::config::{ItemList, ItemProperty, Model, bounds};
+use crate::config::{Config, ItemList, ItemProperty, bounds};
 
 /// If more servers have changed, their list is sorted anew.
 const MAX_SPLICED_SERVERS: usize = 8;
@@ -115,7 +115,7 @@ impl ComposedConfig {
     /// - The config sets the duration of leases (`lease`) explicitly. The default depends on the
     ///   items, so a load without items could choose another one.
     fn are_items_independent_of_servers(&self) -> bool {
-        let Model { lease_is_given, systems, .. } = &*self.config;
+        let Config { lease_is_given, systems, .. } = &*self.config;
         let is_independent = |items: &ItemList| {
             !items.has_any(ItemProperty::Constrained) && !items.has_any(ItemProperty::Checked)
         };

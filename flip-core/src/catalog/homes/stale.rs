@@ -14,14 +14,14 @@ use super::{Receivers, SystemPass, target_homes};
 use crate::base::hash::finalize_u64;
 use crate::catalog::entry::{CatalogKey, HomeKey};
 use crate::catalog::store::Catalog;
-use crate::config::{Model, SystemKind};
+use crate::config::{Config, SystemKind};
 
 /// Returns the new notes for the systems whose members differ between `before` and `after`.
 ///
 /// A replicated system gets no note, because its items are on all members and have no homes. A
 /// system whose homes are stale already keeps its old note, because a matching one would hide that
 /// it still needs a [`rebalance`].
-pub(crate) fn members_notes(before: &Model, after: &Model, catalog: &Catalog) -> Vec<(CatalogKey, String)> {
+pub(crate) fn members_notes(before: &Config, after: &Config, catalog: &Catalog) -> Vec<(CatalogKey, String)> {
     let mut notes = Vec::new();
     for (at, system) in after.systems.iter().enumerate() {
         let Some(old) = before.systems.iter().position(|old| old.name == system.name) else { continue };
@@ -38,13 +38,13 @@ pub(crate) fn members_notes(before: &Model, after: &Model, catalog: &Catalog) ->
 
 /// Returns whether the homes of a system are stale and may be changed now. They may not while an
 /// operator has frozen the cluster, which stops all moves that no failure requires.
-pub(crate) fn needs_rebalance(config: &Model, system: usize, catalog: &Catalog) -> bool {
+pub(crate) fn needs_rebalance(config: &Config, system: usize, catalog: &Catalog) -> bool {
     config.frozen.is_none() && has_stale_homes(config, system, catalog)
 }
 
 /// Returns the homes and notes that even out the systems with stale homes in the fewest moves.
 /// Items that an operator placed stay.
-pub(crate) fn rebalance(config: &Model, catalog: &Catalog) -> Vec<(CatalogKey, String)> {
+pub(crate) fn rebalance(config: &Config, catalog: &Catalog) -> Vec<(CatalogKey, String)> {
     let mut to_store = Vec::new();
     let mut pass = SystemPass::new(config, config);
     for (at, system) in config.systems.iter().enumerate() {
@@ -70,7 +70,7 @@ pub(crate) fn rebalance(config: &Model, catalog: &Catalog) -> Vec<(CatalogKey, S
 /// Returns whether the homes of a system were assigned for other members than it has. A note that
 /// was written under another config file does not count: servers with conflicting files would never
 /// agree.
-fn has_stale_homes(config: &Model, system: usize, catalog: &Catalog) -> bool {
+fn has_stale_homes(config: &Config, system: usize, catalog: &Catalog) -> bool {
     catalog.value(&members_note(&config.systems[system].name)).is_some_and(|note| {
         note.starts_with(&format!("{:016x}", catalog.file().hash))
             && *note != members_note_text(config, system, catalog)
@@ -83,7 +83,7 @@ pub(in crate::catalog) fn members_note(system: &str) -> CatalogKey {
 }
 
 /// Returns the text of that note: the hashes of the config file and of the members.
-fn members_note_text(config: &Model, system: usize, catalog: &Catalog) -> String {
+fn members_note_text(config: &Config, system: usize, catalog: &Catalog) -> String {
     let members = (0..config.servers.len()).filter(|server| config.takes_part(*server, system));
     let ids: Vec<&str> = members.map(|server| config.servers[server].id.as_str()).collect();
     let members_hash = finalize_u64(blake3::Hasher::new().update(ids.join("\n").as_bytes()));

@@ -10,14 +10,14 @@ use std::collections::BTreeSet;
 
 use super::Capability;
 use crate::base::secret::without_arguments;
+use crate::config::ItemProperty;
 use crate::config::programs::is_program;
 use crate::config::{Check, CheckKind, Config, HANDLERS, HookSettings, IP_UP, RUN_UP, System};
-use crate::config::{ItemProperty, ItemStore};
 
 /// Ports below this need a privilege, unless `net.ipv4.ip_unprivileged_port_start` says otherwise.
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
-impl<L: ItemStore> Config<L> {
+impl Config {
     /// Returns the capabilities without which this server's daemon cannot work, ascending.
     pub(super) fn required_capabilities(&self, server: usize) -> Vec<Capability> {
         let has_ip_system = self.systems_of(server).any(|system| system.alive == IP_UP);
@@ -113,25 +113,26 @@ impl<L: ItemStore> Config<L> {
     /// Returns the reason why a `notify` program runs on this server, if one does.
     fn reason_for_notify(&self, server: usize) -> Option<String> {
         self.systems_of(server).find_map(|system| {
-            let program = system.items.views_with(ItemProperty::Notifying).find_map(|item| item.notify)?;
+            let program =
+                system.items.with(ItemProperty::Notifying).find_map(|(_, item)| item.notify.as_ref())?;
             Some(format!("system {} notifies {program}", system.name))
         })
     }
 
-    fn systems_of(&self, server: usize) -> impl Iterator<Item = &System<L>> {
+    fn systems_of(&self, server: usize) -> impl Iterator<Item = &System> {
         let systems = self.servers.get(server).into_iter().flat_map(|server| &server.systems);
         systems.map(|system| &self.systems[*system])
     }
 
-    fn checks_of(&self, server: usize) -> impl Iterator<Item = (&System<L>, &Check)> {
+    fn checks_of(&self, server: usize) -> impl Iterator<Item = (&System, &Check)> {
         self.systems_of(server).flat_map(|system| {
-            let own = system.items.views_with(ItemProperty::Checked).flat_map(|item| item.checks);
+            let own = system.items.with(ItemProperty::Checked).flat_map(|(_, item)| &item.checks);
             system.checks.iter().chain(own).map(move |check| (system, check))
         })
     }
 }
 
-impl<L: ItemStore> System<L> {
+impl System {
     /// Returns whether its `alive` is a script or a program, and not built in.
     pub(in crate::config) fn runs_own_handlers(&self) -> bool {
         // `RUN_UP` is the built-in handler of `flip run`, but a script may have the same name.
@@ -146,7 +147,7 @@ impl<L: ItemStore> System<L> {
 
 /// Returns a script or program that a system runs: its handler if that is not built in, else the
 /// script under one of the optional keys `post`, `via` and `pool`.
-fn any_script_of(system: &System<impl ItemStore>) -> Option<&str> {
+fn any_script_of(system: &System) -> Option<&str> {
     if system.runs_own_handlers() {
         return Some(&system.alive);
     }

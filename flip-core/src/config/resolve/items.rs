@@ -10,6 +10,7 @@ use serde_json::Map;
 use crate::base::id::ItemId;
 use crate::base::limits;
 use crate::base::sorted_map::SortedMap;
+use crate::config::ItemSpec;
 use crate::config::constraints::{ConstraintResolver, ResolvedConstraints};
 use crate::config::ip::assignments::AddressAssignments;
 use crate::config::parsed::{ParsedConfig, ParsedItem, ParsedSystem};
@@ -112,15 +113,10 @@ fn resolve_item(
     problems: &mut Problems,
 ) -> Item {
     let ResolvedConstraints { preferred_home, constraints } = resolver.resolve(item, problems);
-    Item {
-        name: item.name.value.clone(),
-        id: ItemId::of(&system.name.value, &item.name.value),
+    let spec = ItemSpec {
         prefer: preferred_home,
-        // `home`, `stay` and `mode` never come from a file. The catalog fills them in later.
-        home: None,
         placing: constraints,
         policy: ItemPolicy { failback: failback::for_item(item, system), ..item.policy },
-        stay: None,
         mode: ItemMode::Running,
         stop_timeout: item.stop_timeout,
         needs_watchdog: item.needs_watchdog,
@@ -131,7 +127,15 @@ fn resolve_item(
         own: hook_settings(item, resolver),
         first: item.ip_keys.first.as_ref().map(|first| Arc::clone(&first.value)).unwrap_or_default(),
         ip: addresses,
+    };
+    Item {
+        name: item.name.value.clone(),
+        id: ItemId::of(&system.name.value, &item.name.value),
+        // These and `mode` never come from a file. The catalog fills them in later.
+        home: None,
+        stay: None,
         retired: false,
+        spec: Arc::new(spec),
     }
 }
 

@@ -268,7 +268,7 @@ fn resolve_system(
         alive,
         down: handlers::down_name(system),
         config: merge_settings([&parsed.cluster.config, &system.config, &parsed.servers[me].config]),
-        items,
+        items: items.into_iter().collect(),
         release,
         hooks: hooks::for_system(system, parsed, scripts, release),
         orphan: if has_addresses { lifetime_after_daemon_death } else { None },

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::panic::RefUnwindSafe;
 
-use crate::config::ModelSystem;
+use crate::config::System;
 
 /// The answers of the driver's scripts about a config. The methods must have no effect.
 pub trait ScriptRules: fmt::Debug + RefUnwindSafe + Send + Sync {
@@ -11,7 +11,7 @@ pub trait ScriptRules: fmt::Debug + RefUnwindSafe + Send + Sync {
     ///
     /// # Errors
     /// The first objection.
-    fn validate(&self, system: &ModelSystem) -> Result<(), String>;
+    fn validate(&self, system: &System) -> Result<(), String>;
 
     /// Returns whether a script of this name reads the object `config.NAME`.
     fn has_settings_section(&self, script: &str) -> bool;

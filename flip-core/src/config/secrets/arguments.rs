@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 use serde_json::json;
 
 use super::secret_paths;
-use crate::config::{ConfigSource, Model};
+use crate::config::{Config, ConfigSource};
 
 /// Returns a message for each such secret. It names the place, but not the value.
 #[must_use]
-pub fn secrets_in_arguments(config: &Model) -> BTreeSet<String> {
+pub fn secrets_in_arguments(config: &Config) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for system in config.systems.iter().filter(|system| system.hooks.programs.is_some()) {
         let of_items = system.items.iter().filter_map(|item| Some((Some(&item.name), item.own.as_ref()?)));

@@ -2,8 +2,8 @@
 //! that each release computed, the `content_hash` and the `voters_hash`.
 
 use super::*;
+use crate::config::DigestFormat;
 use crate::config::{Config, NamedScript, ScriptFileStatus};
-use crate::config::{DigestFormat, Model};
 
 const OF_98C8019: &str = include_str!("../testdata/released/98c8019.txt");
 const OF_A7E94E9: &str = include_str!("../testdata/released/a7e94e9.txt");
@@ -22,7 +22,7 @@ fn other_digests(released: &str, digest: fn(&Config) -> u64) -> Vec<&str> {
 
 #[test]
 fn every_release_has_the_same_digests() {
-    let of_a7e94e9 = |config: &Config| Model::from(config).content_hash_in_format(DigestFormat::A7e94e9);
+    let of_a7e94e9 = |config: &Config| config.content_hash_in_format(DigestFormat::A7e94e9);
     assert_eq!(other_digests(OF_98C8019, Config::content_hash), [""; 0]);
     assert_eq!(other_digests(OF_A7E94E9, of_a7e94e9), [""; 0]);
 }

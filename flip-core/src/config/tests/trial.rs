@@ -2,8 +2,8 @@
 
 use super::load_quickly;
 use crate::base::id::ItemRef;
+use crate::config::Config;
 use crate::config::ConfigOverrides;
-use crate::config::Model;
 use crate::config::merge::{RetentionNeeds, merge};
 
 /// A server that still has all its items.
@@ -27,7 +27,7 @@ impl RetentionNeeds for HasAll {
     }
 }
 
-fn with_trial(value: &str) -> Model {
+fn with_trial(value: &str) -> Config {
     let text = format!(
         r#"{{ "key": "a key for this test", "servers": {{ "a": {{ "ip": "10.0.0.1" }} }},
              "cluster": {{ "system": {{ "ip": {{ "data": ["10.0.0.9"], "trial": {value} }} }} }} }}"#

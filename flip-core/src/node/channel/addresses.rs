@@ -18,7 +18,7 @@ use std::net::SocketAddr;
 use crate::base::sorted_map::SortedMap;
 use crate::catalog::Edit;
 use crate::config::index_map::IndexMap;
-use crate::config::{Model, Server};
+use crate::config::{Config, Server};
 use crate::io::Command;
 use crate::node::channel::ctx::Ctx;
 use crate::report::hint::{HintStep, OperatorHint, StepPrecondition};
@@ -59,8 +59,8 @@ impl PeerAddresses {
     pub(crate) fn reindex(
         &mut self,
         to: &IndexMap,
-        old: &Model,
-        new: &Model,
+        old: &Config,
+        new: &Config,
         is_heard: impl Fn(usize) -> bool,
     ) {
         let previous = std::mem::take(&mut self.observed);

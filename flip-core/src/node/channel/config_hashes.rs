@@ -5,24 +5,24 @@
 
 use std::sync::{Arc, OnceLock};
 
-use crate::config::{DigestFormat, Model};
+use crate::config::{Config, DigestFormat};
 
 pub(crate) struct ContentHashes {
     /// The config as it was handed in, which lacks the removed items that are still being released.
-    wanted: Arc<Model>,
+    wanted: Arc<Config>,
     summed: u64,
     listed: OnceLock<u64>,
     of_a7e94e9: OnceLock<u64>,
 }
 
 impl ContentHashes {
-    pub(crate) fn new(wanted: Arc<Model>) -> Self {
+    pub(crate) fn new(wanted: Arc<Config>) -> Self {
         let summed = wanted.content_hash_in_format(DigestFormat::Summed);
         Self { wanted, summed, listed: OnceLock::new(), of_a7e94e9: OnceLock::new() }
     }
 
     /// Switches to another config, unless it is the present one.
-    pub(crate) fn update(&mut self, wanted: &Arc<Model>) {
+    pub(crate) fn update(&mut self, wanted: &Arc<Config>) {
         if !Arc::ptr_eq(&self.wanted, wanted) {
             *self = Self::new(Arc::clone(wanted));
         }

@@ -8,7 +8,7 @@
 //! This file mostly stores the fields of `Ctx`, and the other parts keep them current.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -21,7 +21,7 @@ use crate::base::id::{ItemId, ItemRef, ServerHash, ShortId};
 use crate::base::limits;
 use crate::base::scale::Scale;
 use crate::base::time::{Time, millis};
-use crate::config::{Config, IsolationPolicy, Model, ReleaseMechanism};
+use crate::config::{Config, IsolationPolicy, ReleaseMechanism};
 use crate::interface::{CommandFailure, Effect, Output, ProgramSystems};
 use crate::node::channel::Channel;
 use crate::node::channel::config_hashes::ContentHashes;
@@ -52,9 +52,7 @@ pub(crate) struct Ctx {
     pub(crate) wall_clock_at_start_ms: u64,
     /// The current config. It also has the servers and items of earlier configs that are still
     /// needed, marked as `retired`.
-    pub(crate) config: Arc<Model>,
-    /// `config` in its released form, for a program that has asked for that.
-    pub(crate) released_config: OnceLock<Config>,
+    pub(crate) config: Arc<Config>,
     /// The slot of each item of the config, so that tables about them are vectors.
     pub(crate) item_index: ItemIndex,
     /// The definitions of the items of scripts, in this config and in earlier ones.
@@ -100,7 +98,7 @@ pub(crate) struct Ctx {
 impl Ctx {
     /// Creates the context of a node that starts at `now`.
     pub(crate) fn new(
-        config: Arc<Model>,
+        config: Arc<Config>,
         generation: u64,
         seals: PacketSealer,
         rng: StdRng,
@@ -119,7 +117,6 @@ impl Ctx {
             voters_hash: config.voters_hash(),
             voting: ActiveVoters::default(),
             content_hashes: ContentHashes::new(Arc::clone(&config)),
-            released_config: OnceLock::new(),
             config_changed_at: now,
             rng,
             timers,
@@ -128,7 +125,7 @@ impl Ctx {
             history: OperatorHistory::default(),
             counters: Counters::default(),
             changes: PendingChanges::default(),
-            item_index: ItemIndex::of_model(&config),
+            item_index: ItemIndex::new(&config),
             definitions: DefinitionHistory::default(),
             scale,
             // The setup of the node fills in these flags afterwards.

@@ -34,7 +34,7 @@ pub(crate) mod voting;
 use std::sync::Arc;
 
 use crate::base::sorted_map::SortedMap;
-use crate::config::Model;
+use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::addresses::PeerAddresses;
 use crate::node::channel::fragmentation::LongMessages;
@@ -65,7 +65,7 @@ pub(crate) struct Channel {
 }
 
 impl Channel {
-    pub(crate) fn new(seals: PacketSealer, config: &Model) -> Self {
+    pub(crate) fn new(seals: PacketSealer, config: &Config) -> Self {
         Self {
             seals,
             sessions: Sessions::default(),
@@ -86,8 +86,8 @@ impl Channel {
     pub(crate) fn reindex(
         &mut self,
         to: &IndexMap,
-        old: &Model,
-        config: &Arc<Model>,
+        old: &Config,
+        config: &Arc<Config>,
         is_heard: impl Fn(usize) -> bool,
     ) {
         let Self {
@@ -107,7 +107,7 @@ impl Channel {
 
         addresses.reindex(to, old, config, is_heard);
         *paths = PathTable::new(config, std::mem::take(paths));
-        seals.switch_model(to, Arc::clone(config));
+        seals.reindex(to, Arc::clone(config));
         sessions.reindex(to);
         keys.reindex(to);
         refused.reindex(to);

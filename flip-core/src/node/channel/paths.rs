@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::config::Model;
+use crate::config::Config;
 
 /// Interval between path reports.
 pub(crate) const PATH_REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -104,7 +104,7 @@ pub(crate) struct DeadPath {
 
 impl PathTable {
     /// Returns the paths to the servers of a config. Unchanged paths keep their state from `known`.
-    pub(crate) fn new(config: &Model, mut known: Self) -> Self {
+    pub(crate) fn new(config: &Config, mut known: Self) -> Self {
         let mut table = Self::default();
         let own_secondaries = config.my().more.len();
         for (at, server) in config.servers.iter().enumerate() {

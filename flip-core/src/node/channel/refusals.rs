@@ -9,7 +9,7 @@ use crate::base::event::{Event, Refusal};
 use crate::base::limits;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::config::Model;
+use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::Ctx;
 use crate::node::channel::rate_limit::pass_rate_limit;
@@ -129,7 +129,7 @@ impl RefusedDatagrams {
 
     /// Records that a datagram from a server's own address could not be decrypted. The count starts
     /// again after a long pause, or if the reason changes. Allocates memory once per server.
-    fn record_undecryptable(&mut self, config: &Model, from: SocketAddr, why: Refusal, now: Time) {
+    fn record_undecryptable(&mut self, config: &Config, from: SocketAddr, why: Refusal, now: Time) {
         let Some(server) = config.servers.position_of_sender(from) else { return };
 
         let fresh = UndecryptableDatagrams { reason: why, count: 0, first_at: now, last_at: now };
@@ -144,7 +144,7 @@ impl RefusedDatagrams {
 
     /// Returns whether so many datagrams from an address could not be decrypted that the operator
     /// gets a hint.
-    pub(crate) fn exceeds_hint_threshold(&self, config: &Model, from: SocketAddr) -> bool {
+    pub(crate) fn exceeds_hint_threshold(&self, config: &Config, from: SocketAddr) -> bool {
         let entry =
             config.servers.position_of_sender(from).and_then(|server| self.undecryptable.get(&server));
         entry.is_some_and(|entry| entry.count >= UNDECRYPTABLE_HINT_THRESHOLD)

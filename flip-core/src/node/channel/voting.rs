@@ -20,7 +20,7 @@ use crate::base::quorum::majority;
 use crate::base::sorted_map::SortedMap;
 use crate::base::voter_set::{DiskId, SetId, Voter, VoterSet, names};
 use crate::catalog::FEATURE_VERSION;
-use crate::config::{Model, Server};
+use crate::config::{Config, Server};
 use crate::node::channel::ctx::Ctx;
 use crate::wire::definitions::DEFINITION_VERSION;
 use crate::wire::voters::{VoterMessage, VoterSource};
@@ -106,7 +106,7 @@ impl ActiveVoters {
 
     /// Replaces the voters of a config by those of the set. A voter that the config does not name
     /// is added as a retired server, so that it gets no items, but this node can talk to it.
-    pub(crate) fn apply_to(&mut self, config: &mut Model) {
+    pub(crate) fn apply_to(&mut self, config: &mut Config) {
         let VoterSource::Member(set) = &self.source else { return };
         for voter in set.all_voters() {
             add_retired(config, voter);
@@ -138,7 +138,7 @@ impl ActiveVoters {
     /// voters. `wanted` is the config before `apply_to`. If that config lists the voters of the
     /// set, the result is the config's own hash. Otherwise the names of the set's voters are mixed
     /// in.
-    pub(crate) fn voters_hash(&self, wanted: &Model) -> u32 {
+    pub(crate) fn voters_hash(&self, wanted: &Config) -> u32 {
         let set = match self.set() {
             Some(set) if wanted.voters != self.current.servers => set,
             _ => return wanted.voters_hash(),
@@ -163,7 +163,7 @@ impl ActiveVoters {
 }
 
 impl VoterPositions {
-    fn new(voters: &[Voter], config: &Model, disks: &SortedMap<usize, DiskId>) -> Self {
+    fn new(voters: &[Voter], config: &Config, disks: &SortedMap<usize, DiskId>) -> Self {
         let mut positions = Vec::new();
         for voter in voters {
             if let Some(server) = config.servers.with_id(&voter.name) {
@@ -183,7 +183,7 @@ impl VoterPositions {
 }
 
 /// Appends a voter to the servers of a config, unless its name is there.
-fn add_retired(config: &mut Model, voter: &Voter) {
+fn add_retired(config: &mut Config, voter: &Voter) {
     if config.servers.with_id(&voter.name).is_some() {
         return;
     }

@@ -86,7 +86,7 @@ impl Observer<'_> {
             is_harmless: &|at, server| self.is_standby_although_unhealthy(at, server),
             withholds_vote: &|voter| self.vote_obstacle(voter).is_some(),
         };
-        let mut unprotected = plan::unprotected_items_given_faults(config, state, census.examined(), &faults);
+        let mut unprotected = plan::unprotected_items(config, state, census.examined(), &faults);
         // A server that is still trying to start the item is no holder to be replaced.
         unprotected.retain(|UnprotectedItem { item, holder, .. }| {
             self.items.table.state_on(self.base, *holder, *item) == ItemState::Active
@@ -260,7 +260,7 @@ impl Observer<'_> {
         let cx = &self.base.cx;
         let mut names = Vec::new();
         for at in cx.config.checked_items().filter(|at| !already_reported.contains(at)) {
-            let Some(known) = state.present.items.get(&cx.item_id(at)) else { continue };
+            let Some(known) = state.items.get(&cx.item_id(at)) else { continue };
             let mut on_holders = known.holds.iter().filter_map(|holder| known.unfit.get(holder));
             if on_holders.any(|fitness| matches!(fitness, Fitness::Young | Fitness::Unproven)) {
                 names.push(cx.config.item_at(at).name.as_str());

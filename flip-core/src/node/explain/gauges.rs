@@ -11,7 +11,7 @@ use crate::node::explain::Observer;
 use crate::node::explain::census::Census;
 use crate::node::items::base::LowerLayers;
 use crate::node::membership::cases::Case;
-use crate::report::status::{ExposureCause, ExposureStatus, HealthLevel, MemberState};
+use crate::report::status::{ExposureCause, HealthLevel, MemberState};
 use crate::rules::view::Liveness;
 
 /// Current counts of members, items and leases, as one node sees them.
@@ -32,8 +32,6 @@ pub struct Gauges {
     pub held_twice: usize,
     /// Number of items that are unclean on a server.
     pub unclean: usize,
-    /// Number of items that no server could take if their holder died, by cause.
-    pub exposed: BTreeMap<ExposureCause, usize>,
     /// Number of open cases: suspicions that a server is down, which the voters are examining.
     pub cases: usize,
     /// Number of votes for "down" that count in those cases.
@@ -48,11 +46,13 @@ pub struct Gauges {
     pub older_connections: u32,
 }
 
-/// The gauges with the cluster's health, for the daemon's metrics.
+/// The gauges with the cluster's health, which takes longer to find.
 #[derive(Debug)]
 pub struct HealthGauges {
     /// The counts.
     pub gauges: Gauges,
+    /// Number of items that no server could take if their holder died, by cause.
+    pub exposed: BTreeMap<ExposureCause, usize>,
     /// As `Status::level`.
     pub level: HealthLevel,
     /// The systems whose pool's script keeps failing.
@@ -63,19 +63,24 @@ impl Observer<'_> {
     pub(crate) fn health_gauges(&self, now: Time) -> HealthGauges {
         let census = self.census();
         let status = self.abridged_status(&census, now);
+
+        let mut exposed = BTreeMap::new();
+        for group in status.exposed.iter().flatten() {
+            *exposed.entry(group.by).or_default() += group.items.len();
+        }
         HealthGauges {
-            gauges: self.gauges(&census, status.exposed.as_deref().unwrap_or_default(), now),
+            gauges: self.count(&census, now),
+            exposed,
             level: status.level(),
             failing_pools: status.failing_pools().map(|(system, _)| system.to_owned()).collect(),
         }
     }
 
-    /// Returns the gauges without the exposed items, which take longer to find than the rest.
-    pub(crate) fn plain_gauges(&self, now: Time) -> Gauges {
-        self.gauges(&self.census(), &[], now)
+    pub(crate) fn gauges(&self, now: Time) -> Gauges {
+        self.count(&self.census(), now)
     }
 
-    fn gauges(&self, census: &Census, exposed: &[ExposureStatus], now: Time) -> Gauges {
+    fn count(&self, census: &Census, now: Time) -> Gauges {
         let LowerLayers { cx, members, gossip, .. } = self.base;
         let servers = 0..cx.config.servers.len();
         let draining = gossip.draining_connections.values().flatten();
@@ -93,10 +98,6 @@ impl Observer<'_> {
             older_connections: draining_here.map(|(_, connections, _)| connections).sum(),
             ..Gauges::default()
         };
-
-        for exposed in exposed {
-            *gauges.exposed.entry(exposed.by).or_default() += exposed.items.len();
-        }
 
         for at in census.examined() {
             self.count_item(*at, census.weight(*at), &mut gauges);

@@ -7,7 +7,7 @@
 use crate::base::id::ItemRef;
 use crate::base::limits::{MAX_PLAN_COST, MAX_PLAN_EVENTS};
 use crate::base::time::Time;
-use crate::config::{Check, Model};
+use crate::config::{Check, Config};
 use crate::node::explain::Observer;
 use crate::node::items::host::host_items::{MAX_LISTED_NAMES, abbreviated_list};
 use crate::placement::plan::stop::{StopImpact, impact_of_stop};
@@ -23,8 +23,7 @@ impl Observer<'_> {
     pub(crate) fn plan(&self, what_if: &[WhatIf], now: Time) -> Result<Plan, String> {
         let cx = &self.base.cx;
         check_cost(&cx.config, what_if)?;
-        let mut plan =
-            plan::plan_for_model(&cx.config, &self.items.cluster_state(self.base, now), what_if.to_vec())?;
+        let mut plan = plan::plan(&cx.config, &self.items.cluster_state(self.base, now), what_if.to_vec())?;
 
         for event in what_if {
             if let WhatIf::Stop(id) = event
@@ -107,7 +106,7 @@ impl Observer<'_> {
 }
 
 /// Refuses a plan that would block the event loop for too long. A single event is always allowed.
-fn check_cost(config: &Model, what_if: &[WhatIf]) -> Result<(), String> {
+fn check_cost(config: &Config, what_if: &[WhatIf]) -> Result<(), String> {
     let events = what_if.len();
     if events > MAX_PLAN_EVENTS {
         return Err(format!("found {events} events in one plan, expected at most {MAX_PLAN_EVENTS}"));
@@ -126,7 +125,7 @@ fn check_cost(config: &Model, what_if: &[WhatIf]) -> Result<(), String> {
 }
 
 /// Returns about how often a plan visits each item for an event.
-fn estimated_passes(config: &Model, event: &WhatIf) -> usize {
+fn estimated_passes(config: &Config, event: &WhatIf) -> usize {
     match event {
         // A stop runs the placement of all items several times.
         WhatIf::Stop(_) => 100 * config.servers.len(),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::census::Census;
 use crate::base::id::ItemRef;
 use crate::base::time::{Time, millis};
-use crate::config::Model;
+use crate::config::Config;
 use crate::node::explain::Observer;
 use crate::report::link_compat::LinkCompatState;
 use crate::report::status::{ItemStatus, Status};
@@ -17,7 +17,7 @@ pub struct StatusSnapshot {
     /// The status with the examined items, and without its summary.
     abridged: Status,
     census: Census,
-    config: Arc<Model>,
+    config: Arc<Config>,
     /// For each regular item, in listed order, what this node knows of it alone.
     details: Vec<LocalDetails>,
     /// The stopped items that a server may still run, each as `system/item`.

@@ -18,7 +18,7 @@ fn with_database() -> TestCluster {
 #[test]
 fn all_voters_say_when_a_service_starts_after_its_holders_death() {
     let mut cluster = with_database();
-    let forecast = cluster[1].model().timing_tradeoff().outage;
+    let forecast = cluster[1].config().timing_tradeoff().outage;
     let died_at = cluster.now;
     cluster.power_off(0);
     cluster.run(MS(6000));

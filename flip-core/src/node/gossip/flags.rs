@@ -453,7 +453,8 @@ mod tests {
         };
 
         for (at_first, later) in [(false, false), (false, true), (true, false), (true, true)] {
-            let mut cluster = TestCluster::new("abc", |config| config.systems[0].items[0].checks.clear());
+            let mut cluster =
+                TestCluster::new("abc", |config| config.systems[0].items.edit(0).checks.clear());
             cluster.run(MS(1000));
             if at_first {
                 set_drained(&mut cluster, 0, true);
@@ -474,7 +475,7 @@ mod tests {
 
     #[test]
     fn the_drain_of_a_removed_server_does_not_return_from_a_disk() {
-        let mut cluster = TestCluster::new("abc", |config| config.systems[0].items[0].checks.clear());
+        let mut cluster = TestCluster::new("abc", |config| config.systems[0].items.edit(0).checks.clear());
         let add = r#"[{"set_server": {"id": "d", "value": {"ip": "10.0.0.4"}}}]"#;
         cluster.run(MS(5000));
         cluster.edit(0, add);

@@ -8,7 +8,7 @@
 use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
-use crate::config::{Model, SystemKind};
+use crate::config::{Config, SystemKind};
 use crate::node::channel::ctx::Ctx;
 use crate::node::channel::history::PastMove;
 use crate::node::gossip::Gossip;
@@ -56,7 +56,7 @@ impl Gossip {
     }
 
     /// Reads the fitness of a server from its stored facts.
-    pub(super) fn decode_fitness(&mut self, server: usize, config: &Model, index: &ItemIndex) {
+    pub(super) fn decode_fitness(&mut self, server: usize, config: &Config, index: &ItemIndex) {
         let unfit = &self.facts.of(server).unfit;
         if unfit.is_empty() {
             self.fitness_reports.remove(&server);

@@ -43,7 +43,7 @@ mod tests;
 
 use crate::base::scale::Scale;
 use crate::base::time::Time;
-use crate::config::Model;
+use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::node::items::assignment::Assignment;
 use crate::node::items::base::LowerLayers;
@@ -66,7 +66,7 @@ pub(crate) struct Items {
 
 impl Items {
     /// Returns the items of a node that has just started.
-    pub(crate) fn new(config: &Model, scale: Scale, now: Time) -> Self {
+    pub(crate) fn new(config: &Config, scale: Scale, now: Time) -> Self {
         Self {
             table: ItemTable::new(config, scale, now),
             fitness: FitnessTracker::new(config, now),
@@ -80,7 +80,7 @@ impl Items {
     pub(crate) fn reindex(
         &mut self,
         to: &IndexMap,
-        (old, new): (&Model, &Model),
+        (old, new): (&Config, &Config),
         now: Time,
     ) -> (Vec<Option<usize>>, Vec<usize>) {
         let Self { table, fitness, assignment, host, copies: _, former, handover_requests: _ } = self;

@@ -467,12 +467,12 @@ fn an_unclean_item_that_is_released_after_all_says_so() {
     let mut single = SingleNode::with(1, HookSettings { fall: 1, ..HookSettings::default() }, |config| {
         config.systems[0].kind = SystemKind::Shard;
         config.systems[0].release = ReleaseMechanism::Hook;
-        config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
+        config.systems[0].items.edit(0).policy.isolated = IsolationPolicy::Drop;
     });
     single.run_to_a_hook(Duration::from_secs(60)).expect("a lease");
     single.end_all();
     let mut without = Config::clone(single.node.config());
-    without.systems[0].items.clear();
+    without.systems[0].items.rewrite(|items| items.clear());
     single.node.handle(Input::Config(Arc::new(without.into())), single.now);
     single.feed(Input::Timeout);
     single.end(Err("exit code 1"));
@@ -535,7 +535,7 @@ fn a_hook_that_waits_for_its_probe_takes_no_slot() {
 #[test]
 fn the_last_server_does_not_sit_out_its_pause() {
     let mut cluster = TestCluster::new("abc", |config| {
-        config.systems[0].items[0].checks.clear();
+        config.systems[0].items.edit(0).checks.clear();
         config.servers[2].systems.clear();
     });
     cluster.run(Duration::from_secs(2));

@@ -30,7 +30,7 @@ use crate::base::limits;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::ItemProperty;
-use crate::config::{Model, ModelItem};
+use crate::config::{Config, Item};
 use crate::node::channel::ctx::Ctx;
 use crate::node::leases::definitions::ClaimedDefinition;
 use crate::node::leases::quarantine::runs_this_config;
@@ -248,7 +248,7 @@ impl NodeLeases {
 }
 
 impl LeasedAddresses {
-    pub(super) fn new(config: &Model) -> Self {
+    pub(super) fn new(config: &Config) -> Self {
         Self { ambiguous: ambiguous_addresses(config), ..Self::default() }
     }
 
@@ -269,19 +269,19 @@ fn address_id(address: IpAddr) -> u64 {
     finalize_u64(blake3::Hasher::new_derive_key("flip address id v1").update(address.to_string().as_bytes()))
 }
 
-fn addresses_of(item: &ModelItem) -> impl Iterator<Item = IpAddr> {
+fn addresses_of(item: &Item) -> impl Iterator<Item = IpAddr> {
     item.ip.iter().flat_map(|ip| &ip.parts).map(|part| part.net.addr().to_canonical())
 }
 
 /// Returns the addresses of the items that `is_selected` selects, sorted.
-fn sorted_addresses(config: &Model, is_selected: impl Fn(&ModelItem) -> bool) -> Vec<IpAddr> {
+fn sorted_addresses(config: &Config, is_selected: impl Fn(&Item) -> bool) -> Vec<IpAddr> {
     let items = config.items_with(ItemProperty::Addressed).map(|at| config.item_at(at));
     let mut addresses: Vec<_> = items.filter(|item| is_selected(item)).flat_map(addresses_of).collect();
     addresses.sort_unstable();
     addresses
 }
 
-fn ambiguous_addresses(config: &Model) -> BTreeSet<IpAddr> {
+fn ambiguous_addresses(config: &Config) -> BTreeSet<IpAddr> {
     let all = sorted_addresses(config, |_| true);
     all.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect()
 }

@@ -17,7 +17,7 @@
 use std::time::Duration;
 
 use crate::base::event::CaseCause;
-use crate::config::{Model, ModelSystem};
+use crate::config::{Config, System};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::NodeLeases;
 use crate::node::membership::Membership;
@@ -26,8 +26,8 @@ use crate::node::membership::Membership;
 const MAX_OPEN_CASES: usize = 8;
 
 /// Returns whether renewals are the heartbeat of the holders.
-pub(super) fn has_heartbeat(config: &Model) -> bool {
-    config.systems.iter().all(ModelSystem::is_embedded)
+pub(super) fn has_heartbeat(config: &Config) -> bool {
+    config.systems.iter().all(System::is_embedded)
 }
 
 /// Returns how long after a renewal a voter casts no ballot. The rest of the lease is for the

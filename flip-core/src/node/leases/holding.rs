@@ -234,7 +234,7 @@ mod tests {
             let mut cluster = TestCluster::fixed_config("abc", |config| {
                 config.lease = Duration::from_secs(4);
                 config.systems[0].items = testing::items(1);
-                config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
+                config.systems[0].items.edit(0).policy.isolated = IsolationPolicy::Drop;
                 config.systems[0].release = ReleaseMechanism::Kernel;
             });
             cluster.run(Duration::from_secs(15));

@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use crate::config::{Model, ModelSystem, ReleaseMechanism};
+use crate::config::{Config, ReleaseMechanism, System};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::NodeLeases;
 use crate::node::membership::Membership;
@@ -27,10 +27,10 @@ pub(super) struct LeaseConditions {
 }
 
 impl LeaseConditions {
-    pub(super) fn lease(self, config: &Model) -> Duration {
+    pub(super) fn lease(self, config: &Config) -> Duration {
         // An overloaded node may renew too late, and each lease that ends moves an item, which adds
         // to the load. Google's lock service Chubby lengthens its leases under load too.
-        if self.is_overloaded && config.systems.iter().all(ModelSystem::is_embedded) {
+        if self.is_overloaded && config.systems.iter().all(System::is_embedded) {
             return (2 * config.lease).min(max_requested_lease(config));
         }
 
@@ -96,14 +96,14 @@ mod tests {
     fn overload_doubles_the_leases_of_programs_up_to_what_a_new_voter_waits_for() {
         let overloaded = LeaseConditions { is_fenced: true, is_overloaded: true, is_path_slow: false };
         let (catalog, local) = library_catalog(3, &[("carts", 8, "auto")]);
-        let mut config = Model::from(catalog::config(&catalog, &local).expect("a config"));
+        let mut config = catalog::config(&catalog, &local).expect("a config");
 
         for (configured, expected) in [(1, 2), (2, 4), (3, 4), (10, 10)] {
             config.lease = Duration::from_secs(configured);
             assert_eq!(overloaded.lease(&config), Duration::from_secs(expected));
         }
 
-        let of_daemon = Model::from(testing::config("abc", "a"));
+        let of_daemon = testing::config("abc", "a");
         assert_eq!(overloaded.lease(&of_daemon), of_daemon.lease);
     }
 }

@@ -42,7 +42,7 @@ use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::quorum;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::config::{Model, ReleaseMechanism};
+use crate::config::{Config, ReleaseMechanism};
 use crate::node::leases::addresses::LeasedAddresses;
 use crate::node::leases::busy::Backlog;
 use crate::node::leases::definitions::Definitions;
@@ -154,7 +154,7 @@ pub(crate) struct NodeLeases {
 
 impl NodeLeases {
     /// Returns the leases of a node that has just started. `session` is a new random number.
-    pub(crate) fn new(config: &Model, session: u64, now: Time) -> Self {
+    pub(crate) fn new(config: &Config, session: u64, now: Time) -> Self {
         let items = config.item_count();
         let lease = LeaseConditions::default().lease(config);
         Self {
@@ -300,16 +300,16 @@ pub(crate) enum KernelLifetime {
 }
 
 /// Returns how many grants a lease needs.
-fn lease_quorum(config: &Model) -> usize {
+fn lease_quorum(config: &Config) -> usize {
     config.quorum.max(quorum::majority(config.voters.len()))
 }
 
-fn has_hook_leases(config: &Model) -> bool {
+fn has_hook_leases(config: &Config) -> bool {
     config.systems.iter().any(|system| system.release == ReleaseMechanism::Hook && system.has_leases())
 }
 
 /// Returns whether some item needs a lease or has an address with a lifetime.
-fn uses_leases_or_lifetimes(config: &Model) -> bool {
+fn uses_leases_or_lifetimes(config: &Config) -> bool {
     config.systems.iter().any(|system| {
         // `orphan` is the time for which the kernel keeps an address after the daemon has died.
         let has_lifetimes =

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::Model;
+use crate::config::Config;
 use crate::interface::StateWrite;
 use crate::node::channel::ctx::Ctx;
 use crate::node::leases::NodeLeases;
@@ -49,7 +49,7 @@ impl NodeLeases {
     /// Sets the quarantine of a process that has just bootstrapped its cluster. An earlier run at
     /// this address has promised nothing since the port was bound, so one lease from then is
     /// enough.
-    pub(crate) fn shorten_quarantine_of_founder(&mut self, config: &Model, is_fenced: bool, bound_at: Time) {
+    pub(crate) fn shorten_quarantine_of_founder(&mut self, config: &Config, is_fenced: bool, bound_at: Time) {
         let lease = LeaseConditions { is_fenced, ..LeaseConditions::default() }.lease(config);
         self.end_quarantine_at(bound_at + promise_duration(lease));
     }

@@ -3,7 +3,7 @@
 //! move.
 
 use crate::base::id::ItemId;
-use crate::config::Model;
+use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::Ctx;
 use crate::node::leases::{NodeLeases, heartbeat, lease_quorum, uses_leases_or_lifetimes};
@@ -35,7 +35,7 @@ impl NodeLeases {
     }
 
     /// Remaps the positions of servers after a change to the config in `cx`.
-    pub(crate) fn reindex(&mut self, cx: &Ctx, to: &IndexMap, old_config: &Model) {
+    pub(crate) fn reindex(&mut self, cx: &Ctx, to: &IndexMap, old_config: &Config) {
         let (config, granters) = (&*cx.config, cx.lease_granters());
         let lease = self.conditions.lease(config);
         // The shared deadline outlasts a change of an agreed set of voters (`keep_deadlines`), but

@@ -18,7 +18,7 @@ use std::time::Duration;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::{Time, millis};
-use crate::config::{ItemProperty, Model};
+use crate::config::{Config, ItemProperty};
 use crate::interface::StateWrite;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::addresses::ItemClaim;
@@ -57,7 +57,7 @@ struct ClaimedStop {
 }
 
 impl StopTimes {
-    pub(super) fn new(config: &Model, now: Time) -> Self {
+    pub(super) fn new(config: &Config, now: Time) -> Self {
         Self {
             claimed: SortedMap::new(),
             longest_promise: LongestPromise::new(Duration::ZERO, now),

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
-use crate::config::Model;
+use crate::config::Config;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::{NodeLeases, PendingClaim};
 use crate::rules::lease::{max_requested_lease, promise_duration};
@@ -111,7 +111,7 @@ impl NodeLeases {
     /// Makes this voter promise nothing new until all earlier promises have expired. This is for
     /// changes that no agreed set bridges, such as a new founding. Must be called before
     /// [`Self::reindex`].
-    pub(crate) fn voter_set_changed(&mut self, config: &Model, now: Time) {
+    pub(crate) fn voter_set_changed(&mut self, config: &Config, now: Time) {
         let longest = self.longest_promise.lease().max(self.lease).max(max_requested_lease(config));
         self.voter.voter_set_changed(longest, now);
         self.stops.forget_promises(now);

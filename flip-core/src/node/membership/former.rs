@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::base::time::Time;
-use crate::config::Model;
+use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::Ctx;
 use crate::node::membership::Membership;
@@ -41,7 +41,7 @@ impl FormerMembers {
 impl Membership {
     /// Records the servers of the config `old` that the new one lacks. The view must still have
     /// their old positions.
-    pub(crate) fn note_former_members(&mut self, cx: &Ctx, old: &Model, to: &IndexMap) {
+    pub(crate) fn note_former_members(&mut self, cx: &Ctx, old: &Config, to: &IndexMap) {
         let dropped: Vec<_> = (0..old.servers.len()).filter(|server| to.server(*server).is_none()).collect();
         for server in &dropped {
             let addr = old.servers[*server].addr;

@@ -64,7 +64,7 @@ use crate::base::coverage::reached;
 use crate::base::id::{Peer, ServerHash};
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::config::Model;
+use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::membership::cases::Case;
@@ -138,7 +138,7 @@ pub(crate) struct Membership {
 
 impl Membership {
     /// Creates the membership of a node that has seen no other server yet.
-    pub(crate) fn new(swim: Swim, config: &Model, seed: &[u8; 32], now: Time) -> Self {
+    pub(crate) fn new(swim: Swim, config: &Config, seed: &[u8; 32], now: Time) -> Self {
         Self {
             swim,
             view: MembershipView::new(config.servers.len(), now),
@@ -256,7 +256,7 @@ impl Membership {
 
     /// Starts the discovery of servers that are new in the config. Restarts the SWIM layer if its
     /// members or the timings have changed.
-    pub(crate) fn join_new_servers(&mut self, cx: &mut Ctx, old: &Model, to: &IndexMap) {
+    pub(crate) fn join_new_servers(&mut self, cx: &mut Ctx, old: &Config, to: &IndexMap) {
         let before = named_hashes(old);
         let after = named_hashes(&cx.config);
         // The hashes leave out retired servers, so they may be equal although this node has just
@@ -314,7 +314,7 @@ impl Membership {
 }
 
 /// Returns the hashes of the servers that a config names, which leaves out the retired ones.
-fn named_hashes(config: &Model) -> BTreeSet<ServerHash> {
+fn named_hashes(config: &Config) -> BTreeSet<ServerHash> {
     config.servers.hashes()[..config.named_servers()].iter().copied().collect()
 }
 

@@ -205,7 +205,8 @@ mod tests {
     #[test]
     fn many_changes_do_not_repeat_the_greeting_of_many_missing_servers() {
         let ids: String = ('A'..='Z').chain('a'..='z').collect();
-        let mut cluster = TestCluster::fixed_config(&ids, |config| config.systems[0].items[0].checks.clear());
+        let mut cluster =
+            TestCluster::fixed_config(&ids, |config| config.systems[0].items.edit(0).checks.clear());
         let greetings_after_change = |cluster: &mut TestCluster| {
             let (now, base) = (cluster.now, &mut cluster[0].parts.base);
             base.cx.now = now;

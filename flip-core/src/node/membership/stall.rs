@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn a_stalled_holder_announces_nothing_and_releases_what_others_took() {
         let mut cluster = TestCluster::new("abc", |config| {
-            config.systems[0].items[0].checks.clear();
+            config.systems[0].items.edit(0).checks.clear();
             config.timing.mature = MS(60_000);
         });
         cluster.run(MS(1000));
@@ -153,7 +153,7 @@ mod tests {
     /// A ballot opens a case before this node opens one by itself, which it then need not do.
     #[test]
     fn a_server_that_was_never_seen_is_examined_again_after_a_stall() {
-        let change = |config: &mut Config| config.systems[0].items[0].checks.clear();
+        let change = |config: &mut Config| config.systems[0].items.edit(0).checks.clear();
         let mut cluster = TestCluster::new("abc", change);
         // All servers were off, and the third one stays off.
         cluster.cut_off(&[2]);

@@ -248,8 +248,8 @@ mod tests {
     #[test]
     fn a_partial_partition_is_reported_with_the_servers_that_get_answers() {
         let mut cluster = TestCluster::new("abc", |config| {
-            config.systems[0].items[0].checks.clear();
-            config.systems[0].items[0].prefer = Some(1);
+            config.systems[0].items.edit(0).checks.clear();
+            config.systems[0].items.edit(0).prefer = Some(1);
         });
         cluster.run(MS(2000));
         cluster.cut_link(0, 1);
@@ -281,7 +281,7 @@ mod tests {
     #[test]
     fn a_drain_crosses_a_partial_partition_without_waiting_for_the_digest_timer() {
         let mut cluster = TestCluster::new("abc", |config| {
-            config.systems[0].items[0].checks.clear();
+            config.systems[0].items.edit(0).checks.clear();
             config.timing.digest_interval = MS(600_000);
         });
         // States are exchanged at most once in half of that interval.
@@ -299,7 +299,7 @@ mod tests {
     /// switch.
     #[test]
     fn a_server_that_was_starved_blames_no_network() {
-        let mut cluster = TestCluster::new("abc", |config| config.systems[0].items[0].checks.clear());
+        let mut cluster = TestCluster::new("abc", |config| config.systems[0].items.edit(0).checks.clear());
         cluster.run(MS(20_000));
         let to = cluster[0].parts.base.cx.addr_of(1);
         let fail = |cluster: &mut TestCluster| {
@@ -328,7 +328,7 @@ mod tests {
     /// A cable was out. Streams from that time fail after it is back, when datagrams arrive again.
     #[test]
     fn streams_that_fail_with_the_network_blame_no_firewall() {
-        let mut cluster = TestCluster::new("abc", |config| config.systems[0].items[0].checks.clear());
+        let mut cluster = TestCluster::new("abc", |config| config.systems[0].items.edit(0).checks.clear());
         cluster.tap.drops_streams = true;
         cluster.run(MS(20_000));
         let to = cluster[0].parts.base.cx.addr_of(1);
@@ -358,7 +358,7 @@ mod tests {
     #[test]
     fn a_stall_starts_no_tcp_probes_of_servers_that_swim_has_not_asked() {
         let ids: String = ('a'..='z').collect();
-        let mut cluster = TestCluster::new(&ids, |config| config.systems[0].items[0].checks.clear());
+        let mut cluster = TestCluster::new(&ids, |config| config.systems[0].items.edit(0).checks.clear());
         cluster.run(MS(10_000));
         let (now, base) = (cluster.now, &mut cluster[0].parts.base);
         base.members.last_stall = Some(now + MS(1));

@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use crate::base::id::ShortId;
 use crate::base::limits;
-use crate::config::Model;
+use crate::config::Config;
 use crate::config::index_map::IndexMap;
 
 /// The servers that vote, and how many of them are a quorum.
@@ -17,7 +17,7 @@ pub(crate) struct VerdictQuorum {
 }
 
 impl VerdictQuorum {
-    pub(crate) fn of(config: &Model) -> Self {
+    pub(crate) fn of(config: &Config) -> Self {
         let voters = config.voters.iter().map(|voter| config.servers[*voter].short).collect();
         Self { voters, quorum: config.quorum }
     }

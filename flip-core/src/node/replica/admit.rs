@@ -23,7 +23,7 @@ use crate::base::id::ItemRef;
 use crate::catalog::{CatalogKey, CatalogTransaction, ComposedConfig, Edit, FileLayer, FileRefusal};
 use crate::config::secrets::secrets_in_arguments;
 use crate::config::services::ResourceKind;
-use crate::config::{ItemMode, Model};
+use crate::config::{Config, ItemMode};
 use crate::node::items::base::LowerLayers;
 use crate::report::hint::join_first_names;
 use crate::wire::inquiry::{ProposedChange, StoredChange};
@@ -42,8 +42,8 @@ pub(super) struct TentativeChange<'a> {
     /// The catalog's file before the requests.
     pub(super) former_file: &'a FileLayer,
     /// The config before the batch, and the one before the requests.
-    pub(super) running: &'a Model,
-    pub(super) present: &'a Model,
+    pub(super) running: &'a Config,
+    pub(super) present: &'a Config,
 }
 
 /// The outcome of a change that is not refused.
@@ -124,7 +124,7 @@ impl Replica {
         &self,
         base: &LowerLayers,
         change: &TentativeChange<'_>,
-        wanted: &Model,
+        wanted: &Config,
     ) -> Result<(), String> {
         let TentativeChange { requests, present, .. } = *change;
         let scripts = requests.iter().find_map(|request| request.options.scripts.as_deref());
@@ -152,7 +152,7 @@ impl Replica {
         &self,
         base: &LowerLayers,
         change: &TentativeChange<'_>,
-        wanted: &Model,
+        wanted: &Config,
     ) -> Vec<AffectedItem> {
         if !self.inquiries.inspects_host || !change.requests.iter().any(needs_precheck) {
             return Vec::new();
@@ -242,14 +242,14 @@ fn protected_standing(request: &EditRequest) -> Option<Standing> {
 }
 
 /// Returns the items that the config lets no server hold, except for those that are stopped.
-fn unplaceable_names(config: &Model) -> Vec<&str> {
+fn unplaceable_names(config: &Config) -> Vec<&str> {
     let items = config.unplaceable_items().map(|at| config.item_at(at));
     items.filter(|item| item.mode != ItemMode::Stopped).map(|item| item.name.as_str()).collect()
 }
 
 /// Names the running services that a change stops and starts, which takes them far longer than an
 /// address.
-fn service_restart_remark(present: &Model, wanted: &Model, items: &[AffectedItem]) -> String {
+fn service_restart_remark(present: &Config, wanted: &Config, items: &[AffectedItem]) -> String {
     let running = items.iter().filter(|item| item.standing >= Standing::Held);
     let restarts: Vec<_> = running.filter_map(|item| describe_restart(present, wanted, item.at)).collect();
     if restarts.is_empty() {
@@ -259,7 +259,7 @@ fn service_restart_remark(present: &Model, wanted: &Model, items: &[AffectedItem
 }
 
 /// Returns the part of a service that stops for its definition in `wanted`; none if nothing does.
-fn describe_restart(present: &Model, wanted: &Model, at: ItemRef) -> Option<String> {
+fn describe_restart(present: &Config, wanted: &Config, at: ItemRef) -> Option<String> {
     use ResourceKind::{Address, Agent, Command, Script, Unit};
 
     let (system, new) = (&wanted.systems[at.system], wanted.item_at(at));
@@ -269,7 +269,7 @@ fn describe_restart(present: &Model, wanted: &Model, at: ItemRef) -> Option<Stri
         return Some(new.name.clone());
     }
     if !system.is_redefined_in_place() {
-        return (!system.are_specs_same_for_hooks(old, new)).then(|| new.name.clone());
+        return (!system.are_items_same_for_hooks(old, new)).then(|| new.name.clone());
     }
 
     let [before, after] = [old, new].map(|item| system.resources(&item.name, item.own.as_ref()));
@@ -290,7 +290,7 @@ fn describe_restart(present: &Model, wanted: &Model, at: ItemRef) -> Option<Stri
     Some(format!("{} from {} on", new.name, name.unwrap_or(&by_position)))
 }
 
-fn host_remarks(config: &Model, items: &[AffectedItem], answers: &Answers, is_dry_run: bool) -> String {
+fn host_remarks(config: &Config, items: &[AffectedItem], answers: &Answers, is_dry_run: bool) -> String {
     let warnings = precheck::warnings(config, items, answers);
     let mut remarks: String =
         warnings.iter().take(MAX_WARNINGS).map(|it| format!("; warning: {it}")).collect();

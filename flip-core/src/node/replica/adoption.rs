@@ -30,7 +30,7 @@ use crate::base::id::ServerHash;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
-use crate::config::{ItemMode, Model, merge};
+use crate::config::{Config, ItemMode, merge};
 use crate::interface::Effect;
 use crate::node::channel::voting::ActiveVoters;
 use crate::node::items::Items;
@@ -42,7 +42,7 @@ use crate::node::replica::{ReplicaManager, agreement};
 #[derive(Debug)]
 pub(crate) struct ConfigAdoption {
     /// The last config that was handed in.
-    pub(crate) wanted: Arc<Model>,
+    pub(crate) wanted: Arc<Config>,
     /// The retired servers, and since when they are retired.
     retired: SortedMap<ServerHash, Time>,
     /// Earliest time for the next search for leftovers.
@@ -53,7 +53,7 @@ pub(crate) struct ConfigAdoption {
 }
 
 impl ConfigAdoption {
-    pub(crate) fn new(config: Arc<Model>) -> Self {
+    pub(crate) fn new(config: Arc<Config>) -> Self {
         Self {
             wanted: config,
             retired: SortedMap::new(),
@@ -67,7 +67,7 @@ impl ConfigAdoption {
 impl ReplicaManager {
     /// Stores a config as the wanted one. Returns how it differs from the previous one, for the
     /// operator.
-    pub(crate) fn set_wanted_config(&mut self, config: Arc<Model>) -> String {
+    pub(crate) fn set_wanted_config(&mut self, config: Arc<Config>) -> String {
         let what = difference::describe_difference(&self.adoption.wanted, &config);
         self.adoption.wanted = config;
         self.adoption.redefinitions.on_new_config();
@@ -100,8 +100,7 @@ impl ReplicaManager {
         let is_self_removed = merged.is_self_removed;
 
         let old = std::mem::replace(&mut base.cx.config, Arc::new(merged.config));
-        base.cx.released_config.take();
-        let index_map = IndexMap::between(&old, &base.cx.config);
+        let index_map = IndexMap::new(&old, &base.cx.config);
         let new_checks = self.reindex(base, items, &index_map, &old);
         base.cx.emit(Effect::Config(Arc::clone(&base.cx.config)));
         items.update_probes(base, Some(&old));
@@ -124,7 +123,7 @@ impl ReplicaManager {
         &mut self,
         base: &mut LowerLayers,
         items: &mut Items,
-        old: &Model,
+        old: &Config,
         index_map: &IndexMap,
         new_checks: &[usize],
     ) {

@@ -19,7 +19,7 @@ use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::base::voter_set::VoterSet;
 use crate::catalog::{self, CatalogEntry, CatalogKey};
-use crate::config::Model;
+use crate::config::Config;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{EditRequest, EditWaiter, ReplicaManager, RequestedChange};
 use crate::rules::voters::goal::VoterGoal;
@@ -191,7 +191,7 @@ pub(super) fn concerns_voters((key, record): &CatalogEntry) -> bool {
     }
 }
 
-pub(super) fn describe_voters(config: &Model) -> String {
+pub(super) fn describe_voters(config: &Config) -> String {
     let ids: BTreeSet<_> = config.voters.iter().map(|voter| config.servers[*voter].id.as_str()).collect();
     format!("the voters are now {}, with a quorum of {}", Vec::from_iter(ids).join(", "), config.quorum)
 }

@@ -20,7 +20,7 @@ use crate::base::limits;
 use crate::base::scale::pause_for;
 use crate::base::time::Time;
 use crate::catalog::{Catalog, CatalogEntry, CatalogKey, ComposedConfig, HomeKey, LocalSettings};
-use crate::config::{Model, ResolvedHosts};
+use crate::config::{Config, ResolvedHosts};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{Replica, ReplicaManager, WriteBatch, agreement};
@@ -132,7 +132,7 @@ impl ConfigApplier {
     }
 
     /// Composes the config of the stored catalog. An invalid one is reported once.
-    fn apply(&mut self, cx: &mut Ctx, catalog: &Catalog, local: &LocalSettings) -> Option<Arc<Model>> {
+    fn apply(&mut self, cx: &mut Ctx, catalog: &Catalog, local: &LocalSettings) -> Option<Arc<Config>> {
         self.pending = None;
         self.last_applied = Some(cx.now);
 
@@ -195,7 +195,7 @@ impl ConfigApplier {
 
     /// Sets the resolved addresses of host names. Returns the updated config; none if the running
     /// config is not the last one that was composed.
-    fn set_resolved_hosts(&mut self, answers: &ResolvedHosts) -> Option<Arc<Model>> {
+    fn set_resolved_hosts(&mut self, answers: &ResolvedHosts) -> Option<Arc<Config>> {
         let composed = self.composed.as_mut()?;
         answers.apply(composed.config_mut());
         (self.pending.is_none() && composed.is_current()).then(|| Arc::clone(composed.config()))
@@ -206,7 +206,7 @@ impl ReplicaManager {
     /// Returns the config that follows from the catalog, if it is due. This is the only place where
     /// the catalog changes the running config. It waits for the rest of a pull in progress, and
     /// debounces changes of items, so that a series of edits does not cost a new config each.
-    pub(crate) fn due_config(&mut self, base: &mut LowerLayers) -> Option<Arc<Model>> {
+    pub(crate) fn due_config(&mut self, base: &mut LowerLayers) -> Option<Arc<Config>> {
         if self.replica.apply_due(base).is_none_or(|due| base.cx.now < due) {
             return None;
         }
@@ -245,7 +245,7 @@ impl Replica {
 
     /// Sets the resolved addresses of host names. Returns the updated config; none if the running
     /// config is not the last one that was composed.
-    pub(super) fn set_resolved_hosts(&mut self, answers: &ResolvedHosts) -> Option<Arc<Model>> {
+    pub(super) fn set_resolved_hosts(&mut self, answers: &ResolvedHosts) -> Option<Arc<Config>> {
         self.local.set_resolved_hosts(answers);
         // The batch that is being written will replace the local settings and the cached config.
         // Its copies get the addresses too, or the old ones would come back.

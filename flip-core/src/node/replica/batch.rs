@@ -23,7 +23,7 @@ use crate::catalog::{
     Catalog, CatalogEntry, CatalogKey, CatalogTransaction, ComposedConfig, FileLayer, HomeKey, LamportStamp,
     LocalSettings,
 };
-use crate::config::Model;
+use crate::config::Config;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::requester::Requester;
 use crate::node::replica::{QueuedChanges, Replica, WriteBatch, agreement, voter_edits};
@@ -60,7 +60,7 @@ impl Replica {
     pub(super) fn next_batch(
         &mut self,
         base: &LowerLayers,
-        running: &Model,
+        running: &Config,
         results: &mut EditResults,
     ) -> Option<WriteBatch> {
         let requests = self.take_due_requests();
@@ -197,7 +197,7 @@ impl Replica {
 
     /// Records in a batch how its requests change the voters. `is_forced` is true if one of them
     /// has `--force`.
-    fn record_voter_change(&self, batch: &mut WriteBatch, running: &Model, is_forced: bool) {
+    fn record_voter_change(&self, batch: &mut WriteBatch, running: &Config, is_forced: bool) {
         if is_forced {
             let has_own_file = batch.file.is_some() && batch.file_sender.is_none();
             batch.forces_voters = has_own_file || batch.own_entries.iter().any(agreement::concerns_voters);

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use crate::base::id::ServerHash;
 use crate::base::quorum;
 use crate::catalog::{Catalog, CatalogDigest, CatalogKey};
-use crate::config::Model;
+use crate::config::Config;
 use crate::node::replica::apply::ApplyUrgency;
 use crate::node::replica::{CatchUpSources, Replica};
 
@@ -115,7 +115,7 @@ impl Replica {
     ///
     /// After a full sync, this node adopts the other server's floor. Otherwise an old message, or a
     /// server that was away for long, could bring removed entries back.
-    pub(super) fn record_caught_up(&mut self, mut sources: CatchUpSources, config: &Model) {
+    pub(super) fn record_caught_up(&mut self, mut sources: CatchUpSources, config: &Config) {
         self.completeness.has_caught_up |= !sources.is_empty();
         for full in sources.values_mut().filter_map(Option::take) {
             // The pulled records had to wait for the disk. Meanwhile a third server may have sent
@@ -140,7 +140,7 @@ impl Replica {
     /// - It has caught up with one complete server, and has the records of all voters, complete or
     ///   not. It does not wait for the `lost` voters (down and removed), because they stay in the
     ///   voter set until this server votes.
-    pub(super) fn check_completeness(&mut self, config: &Model, lost: &[ServerHash]) {
+    pub(super) fn check_completeness(&mut self, config: &Config, lost: &[ServerHash]) {
         let me = config.servers.with_id(&self.local.id).map(|at| config.servers.hash_at(at));
         let voters = match &self.agreement.agreed_voters {
             Some(agreed) => agreed.voters.clone(),

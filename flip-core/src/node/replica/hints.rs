@@ -11,7 +11,7 @@ use crate::base::quorum::majority;
 use crate::base::sorted_map::SortedMap;
 use crate::catalog::{Catalog, Edit, EntryChanges, PER_HOST_INTERFACE_HINT, describe_changes_by_server};
 use crate::config::ItemMode;
-use crate::config::{Model, VOTES};
+use crate::config::{Config, VOTES};
 use crate::io::Command;
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
@@ -149,7 +149,7 @@ fn unmergeable_entry_hint(cx: &Ctx, replica: &Replica) -> Option<OperatorHint> {
 /// Returns a hint if the config file sets a `quorum` that suited its two servers, and is no
 /// majority now that more servers have joined. `flip check` cannot warn of that, because it sees
 /// only the servers in the file.
-fn outgrown_quorum_hint(config: &Model, catalog: &Catalog) -> Option<OperatorHint> {
+fn outgrown_quorum_hint(config: &Config, catalog: &Catalog) -> Option<OperatorHint> {
     let (quorum, voters) = (config.quorum, config.voters.len());
     let has_joined_voter =
         config.voters.iter().any(|voter| !catalog.file_lists_server(&config.servers[*voter].id));

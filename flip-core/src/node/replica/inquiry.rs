@@ -24,7 +24,7 @@ use crate::base::id::ServerHash;
 use crate::base::limits;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::config::Model;
+use crate::config::Config;
 use crate::interface::{Effect, HostFindings, HostInspection};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::Items;
@@ -61,7 +61,7 @@ pub(super) struct Inquiries {
 pub(super) enum Inspection {
     Answer(Box<PendingAnswer>),
     /// It is about the new definitions of items that this server holds, in this config.
-    Redefinitions(Arc<Model>),
+    Redefinitions(Arc<Config>),
 }
 
 /// One question to several servers.

@@ -52,7 +52,7 @@ use crate::base::id::ShortId;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::base::{limits, quorum};
-use crate::config::Model;
+use crate::config::Config;
 use crate::interface::{CommandFailure, FailureKind};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
@@ -174,7 +174,7 @@ impl ReplicaManager {
     /// Follows a change from the config `old` to the running one. Nodes change their configs at
     /// different moments, so a voter that sees the list change promises no new lease until all
     /// leases that a former quorum may have granted are over.
-    pub(super) fn follow_listed_voters(&self, cx: &mut Ctx, leases: &mut NodeLeases, old: &Model) {
+    pub(super) fn follow_listed_voters(&self, cx: &mut Ctx, leases: &mut NodeLeases, old: &Config) {
         self.list_pending_voters(cx);
         if cx.voting.legacy.is_some() && VerdictQuorum::of(old) != VerdictQuorum::of(&cx.config) {
             reached!("config: the voter set changed");

@@ -22,7 +22,7 @@ use crate::base::limits;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::catalog::Edit;
-use crate::config::{self, HostName, Model, ResolvedHosts, is_host_name};
+use crate::config::{self, Config, HostName, ResolvedHosts, is_host_name};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{ReplicaManager, RequestedChange};
 use crate::report::hint::{OperatorHint, join_names, pluralize};
@@ -39,7 +39,7 @@ pub(crate) struct HostLookups {
 }
 
 impl HostLookups {
-    pub(crate) fn new(config: &Model) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         Self { answers: ResolvedHosts::in_config(config), by_name: SortedMap::new(), queued: VecDeque::new() }
     }
 }
@@ -98,11 +98,11 @@ impl ReplicaManager {
 
     /// Fills a config that was handed to the node with the addresses that its host names resolve to
     /// here.
-    pub(crate) fn with_resolved_hosts(&self, config: Arc<Model>) -> Arc<Model> {
+    pub(crate) fn with_resolved_hosts(&self, config: Arc<Config>) -> Arc<Config> {
         if config.hosts().next().is_none() {
             return config;
         }
-        let mut config = Model::clone(&config);
+        let mut config = Config::clone(&config);
         self.lookups.answers.apply(&mut config);
         Arc::new(config)
     }
@@ -113,7 +113,7 @@ impl ReplicaManager {
         base: &LowerLayers,
         name: &str,
         result: Result<Vec<IpAddr>, String>,
-    ) -> Option<Arc<Model>> {
+    ) -> Option<Arc<Config>> {
         let HostLookups { answers, by_name, .. } = &mut self.lookups;
         let lookup = by_name.get_mut(name)?;
         lookup.in_flight = false;
@@ -136,7 +136,7 @@ impl ReplicaManager {
         // `adoption.wanted` is the newest config that the node was given. With a catalog, `replica`
         // keeps configs of its own, which need the new addresses too. It returns its updated config
         // if that is the running one.
-        let mut wanted = Model::clone(&self.adoption.wanted);
+        let mut wanted = Config::clone(&self.adoption.wanted);
         answers.retain_configured(&wanted);
         answers.apply(&mut wanted);
         let present = self.replica.set_resolved_hosts(answers);
@@ -198,7 +198,7 @@ impl ReplicaManager {
 /// read such an entry, and after its next start it would run its config file alone.
 pub(super) fn check_host_names(
     base: &LowerLayers,
-    wanted: &Model,
+    wanted: &Config,
     change: &RequestedChange,
 ) -> Result<(), String> {
     let mut older = base.members.up_others(&base.cx);
@@ -216,7 +216,7 @@ pub(super) fn check_host_names(
 }
 
 /// Returns the first host name in a change that the config does not have yet.
-fn new_host_name(wanted: &Model, change: &RequestedChange) -> Option<String> {
+fn new_host_name(wanted: &Config, change: &RequestedChange) -> Option<String> {
     let name_if_new = |ip: Option<&Value>| {
         let name = ip.and_then(Value::as_str).filter(|ip| is_host_name(ip))?;
         let is_known = wanted.hosts().any(|(_, host)| *host.name == *name);

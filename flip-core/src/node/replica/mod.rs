@@ -72,8 +72,8 @@ use crate::catalog::{
     Catalog, CatalogDigest, CatalogEntry, CatalogKey, ComposedConfig, Edit, FileLayer, LibrarySettings,
     LocalSettings, ResolvedScript,
 };
+use crate::config::Config;
 use crate::config::ItemMode;
-use crate::config::Model;
 use crate::config::privileges::PrivilegePlan;
 use crate::config::scripts::ScriptRules;
 use crate::interface::{ChangeMode, ChangeOptions};
@@ -365,7 +365,7 @@ pub(crate) struct WrittenBatch {
 
 impl ReplicaManager {
     /// Returns the manager of a node with a fixed config.
-    pub(crate) fn new(config: Arc<Model>, generation: u64) -> Self {
+    pub(crate) fn new(config: Arc<Config>, generation: u64) -> Self {
         let local = LocalSettings::alone(&config.my().id, config.key.clone());
         Self {
             was_voter_at_start: config.voters.contains(&config.me),

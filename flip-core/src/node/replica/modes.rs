@@ -5,7 +5,7 @@ mod tests;
 
 use crate::base::id::ItemRef;
 use crate::catalog::{Catalog, CatalogTransaction, LamportStamp};
-use crate::config::{ItemMode, Model, ModelItem};
+use crate::config::{Config, Item, ItemMode};
 use crate::interface::{CommandFailure, ItemAction};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::edits::refuse_if_leaving;
@@ -68,7 +68,7 @@ impl ReplicaManager {
 }
 
 /// Returns the mode of an item after a command. Only `start` ends a stop, and it ends no pause.
-fn next_mode(item: &ModelItem, action: ItemAction) -> Result<ItemMode, CommandFailure> {
+fn next_mode(item: &Item, action: ItemAction) -> Result<ItemMode, CommandFailure> {
     match (action, item.mode) {
         (ItemAction::Stop, _) => Ok(ItemMode::Stopped),
         (ItemAction::Start, ItemMode::Paused) | (ItemAction::Pause, ItemMode::Running | ItemMode::Paused) => {
@@ -86,7 +86,7 @@ fn next_mode(item: &ModelItem, action: ItemAction) -> Result<ItemMode, CommandFa
 pub(super) fn clean_up(
     changes: &mut CatalogTransaction,
     catalog: &mut Catalog,
-    (before, after): (&Model, &Model),
+    (before, after): (&Config, &Config),
     stamp: LamportStamp,
 ) {
     for (at, mode) in before.item_modes() {

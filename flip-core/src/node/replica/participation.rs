@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 
 use crate::base::limits;
 use crate::catalog::Edit;
-use crate::config::Model;
+use crate::config::Config;
 use crate::interface::SystemRole;
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
@@ -91,7 +91,7 @@ impl ReplicaManager {
 }
 
 /// Returns the names of this server's systems; none if the config has removed this server.
-fn own_systems(config: &Model) -> Option<BTreeSet<&str>> {
+fn own_systems(config: &Config) -> Option<BTreeSet<&str>> {
     let me = config.servers.get(config.me)?;
     Some(me.systems.iter().map(|system| config.systems[*system].name.as_str()).collect())
 }

@@ -23,7 +23,7 @@ use crate::base::id::{ItemId, ItemRef};
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::catalog::CatalogKey;
-use crate::config::{DEFAULT_PROBE_MS, ItemProperty, Model, ModelItem};
+use crate::config::{Config, DEFAULT_PROBE_MS, Item, ItemProperty};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::report::hint::join_first_names;
@@ -47,7 +47,7 @@ pub(super) struct Precheck {
     pub(super) inquiry: Inquiry,
     requests: Vec<EditRequest>,
     /// The config that this server would get; none once it has been asked.
-    own_config: Option<Arc<Model>>,
+    own_config: Option<Arc<Config>>,
     /// The items for which the change may be refused.
     at_stake: BTreeSet<u64>,
     began: Time,
@@ -56,7 +56,7 @@ pub(super) struct Precheck {
 
 /// A change that needs a precheck.
 pub(super) struct Proposal {
-    pub(super) config: Arc<Model>,
+    pub(super) config: Arc<Config>,
     pub(super) change: ProposedChange,
     pub(super) items: Vec<AffectedItem>,
 }
@@ -199,8 +199,8 @@ impl ReplicaManager {
 /// Returns the items of `wanted` that a change affects. `present` is the config before it.
 pub(super) fn affected_items(
     base: &LowerLayers,
-    present: &Model,
-    wanted: &Model,
+    present: &Config,
+    wanted: &Config,
     changed: &ChangedParts<'_>,
 ) -> Vec<AffectedItem> {
     let mut systems = BTreeSet::new();
@@ -236,24 +236,24 @@ pub(super) fn affected_items(
     affected
 }
 
-fn systems_of<'c>(config: &'c Model, id: &str) -> impl Iterator<Item = &'c str> + use<'c> {
+fn systems_of<'c>(config: &'c Config, id: &str) -> impl Iterator<Item = &'c str> + use<'c> {
     let systems = config.servers.with_id(id).into_iter().flat_map(|server| &config.servers[server].systems);
     systems.map(|system| config.systems[*system].name.as_str())
 }
 
-pub(super) fn addresses(item: &ModelItem) -> impl Iterator<Item = IpAddr> {
+pub(super) fn addresses(item: &Item) -> impl Iterator<Item = IpAddr> {
     item.ip.iter().flat_map(|ip| &ip.parts).map(|part| part.net.addr())
 }
 
 /// Finds the items of a proposed config in the running one. Each `at` is a proposed position.
 pub(super) struct RunningItems<'a> {
     base: &'a LowerLayers,
-    pub(super) proposed: &'a Model,
+    pub(super) proposed: &'a Config,
     by_address: SortedMap<IpAddr, ItemRef>,
 }
 
 impl<'a> RunningItems<'a> {
-    pub(super) fn new(base: &'a LowerLayers, proposed: &'a Model) -> Self {
+    pub(super) fn new(base: &'a LowerLayers, proposed: &'a Config) -> Self {
         let config = &base.cx.config;
         let mut by_address = SortedMap::new();
         for at in config.items_with(ItemProperty::Addressed) {
@@ -283,13 +283,13 @@ impl<'a> RunningItems<'a> {
         let system = &new.systems[at.system];
         self.position_of(at).is_some_and(|before| {
             old.systems[before.system].is_same_for_hooks(system)
-                && system.are_specs_same_for_hooks(old.item_at(before), new.item_at(at))
+                && system.are_items_same_for_hooks(old.item_at(before), new.item_at(at))
         })
     }
 }
 
 /// Returns the standing of an item of the running config, among the servers that `wanted` keeps.
-fn standing(base: &LowerLayers, wanted: &Model, at: ItemRef) -> Standing {
+fn standing(base: &LowerLayers, wanted: &Config, at: ItemRef) -> Standing {
     let LowerLayers { cx, members, gossip, .. } = base;
     if cx.config.item_at(at).retired {
         return Standing::Unserved;
@@ -318,7 +318,7 @@ fn standing(base: &LowerLayers, wanted: &Model, at: ItemRef) -> Standing {
 }
 
 /// Returns the ids of the servers that may hold one of these items.
-pub(super) fn possible_holders(config: &Model, items: &[AffectedItem]) -> BTreeSet<String> {
+pub(super) fn possible_holders(config: &Config, items: &[AffectedItem]) -> BTreeSet<String> {
     let servers = config.servers.iter().enumerate();
     let holders = servers.filter(|(server, _)| items.iter().any(|item| config.may_hold(*server, item.at)));
     holders.map(|(_, server)| server.id.clone()).collect()
@@ -327,7 +327,7 @@ pub(super) fn possible_holders(config: &Model, items: &[AffectedItem]) -> BTreeS
 /// Returns why a change is refused: the items that are at least `protected`, and would have no
 /// server. None if there are no such items.
 pub(super) fn refusal(
-    config: &Model,
+    config: &Config,
     items: &[AffectedItem],
     answers: &Answers,
     protected: Standing,
@@ -381,7 +381,7 @@ pub(super) fn describe_reasons(
 }
 
 /// Returns a warning for each problem that a server has reported.
-pub(super) fn warnings(config: &Model, items: &[AffectedItem], answers: &Answers) -> Vec<String> {
+pub(super) fn warnings(config: &Config, items: &[AffectedItem], answers: &Answers) -> Vec<String> {
     let specs = items.iter().map(|item| config.item_at(item.at));
     let names: SortedMap<_, _> = specs.map(|item| (item.id.0, item.name.as_str())).collect();
 

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::config::Model;
+use crate::config::Config;
 use crate::config::privileges::{Capability, PrivilegePlan};
 use crate::node::replica::{Replica, ReplicaManager};
 use crate::report::hint::join_first_names;
@@ -26,13 +26,13 @@ impl ReplicaManager {
 
 impl Replica {
     /// Returns an error if a change of the running config could not be carried out.
-    pub(super) fn check_privileges(&self, running: &Model, wanted: &Model) -> Result<(), String> {
+    pub(super) fn check_privileges(&self, running: &Config, wanted: &Config) -> Result<(), String> {
         let Some(retained) = &self.retained_privileges else { return Ok(()) };
         check_privileges(retained, running, wanted)
     }
 
     /// Returns the part of an answer that names the servers to restart after a change.
-    pub(super) fn restart_warning(&self, running: &Model, wanted: &Model) -> String {
+    pub(super) fn restart_warning(&self, running: &Config, wanted: &Config) -> String {
         let Some(retained) = &self.retained_privileges else { return String::new() };
         restart_warning(retained, running, wanted)
     }
@@ -72,8 +72,8 @@ impl ServerPrivileges<'_> {
 /// Returns the privileges of the servers that both configs name.
 fn server_privileges<'a>(
     retained_here: &PrivilegePlan,
-    running: &Model,
-    wanted: &'a Model,
+    running: &Config,
+    wanted: &'a Config,
 ) -> Vec<ServerPrivileges<'a>> {
     let mut all = Vec::new();
     for (server, spec) in wanted.servers.iter().enumerate() {
@@ -87,7 +87,7 @@ fn server_privileges<'a>(
     all
 }
 
-fn check_privileges(retained_here: &PrivilegePlan, running: &Model, wanted: &Model) -> Result<(), String> {
+fn check_privileges(retained_here: &PrivilegePlan, running: &Config, wanted: &Config) -> Result<(), String> {
     let all = server_privileges(retained_here, running, wanted);
     let lacking: Vec<_> = all.iter().filter(|server| !server.newly_missing().is_empty()).collect();
     let missing: BTreeSet<_> = lacking.iter().flat_map(|server| server.newly_missing()).collect();
@@ -114,7 +114,7 @@ fn check_privileges(retained_here: &PrivilegePlan, running: &Model, wanted: &Mod
     ))
 }
 
-fn restart_warning(retained_here: &PrivilegePlan, running: &Model, wanted: &Model) -> String {
+fn restart_warning(retained_here: &PrivilegePlan, running: &Config, wanted: &Config) -> String {
     let all = server_privileges(retained_here, running, wanted);
     let ids: Vec<_> = all.iter().filter(|server| server.needs_restart()).map(|server| server.id).collect();
     if ids.is_empty() {
@@ -134,8 +134,8 @@ mod tests {
     use crate::testing;
 
     /// The servers a and b have the system, and c only votes.
-    fn config(me: &str, alive: &str) -> Model {
-        let mut config = Model::from(testing::config("abc", me));
+    fn config(me: &str, alive: &str) -> Config {
+        let mut config = testing::config("abc", me);
         config.systems[0].alive = alive.to_owned();
         let mut servers = config.servers.to_vec();
         servers[2].systems.clear();
@@ -144,7 +144,7 @@ mod tests {
     }
 
     /// Returns the refusal or the warning for a change, from the names of the servers on.
-    fn answer(started: &Model, running: &Model, wanted: &Model) -> String {
+    fn answer(started: &Config, running: &Config, wanted: &Config) -> String {
         let retained = started.privilege_plan();
         match check_privileges(&retained, running, wanted) {
             Ok(()) => {

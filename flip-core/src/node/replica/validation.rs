@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use crate::config::scripts::ScriptRules;
-use crate::config::{Model, ModelItem, ModelSystem};
+use crate::config::{Config, Item, System};
 use crate::node::replica::ReplicaManager;
 
 impl ReplicaManager {
@@ -16,8 +16,8 @@ impl ReplicaManager {
 /// Returns an error if a change gives a script a new reason to refuse its system.
 pub(super) fn check_systems(
     scripts: &dyn ScriptRules,
-    running: &Model,
-    wanted: &Model,
+    running: &Config,
+    wanted: &Config,
 ) -> Result<(), String> {
     for system in &wanted.systems {
         if let Some(why) = new_objection(scripts, running, system) {
@@ -29,11 +29,7 @@ pub(super) fn check_systems(
 
 /// Returns why the scripts refuse the new definition of a system. An error that they had before
 /// blocks nothing, because it may take several edits to fix.
-pub(super) fn new_objection(
-    scripts: &dyn ScriptRules,
-    running: &Model,
-    system: &ModelSystem,
-) -> Option<String> {
+pub(super) fn new_objection(scripts: &dyn ScriptRules, running: &Config, system: &System) -> Option<String> {
     let before = running.systems.iter().find(|before| before.name == system.name);
     let has_script = system.has_script() || system.hooks.pool.is_some();
     if !has_script || before.is_some_and(|before| !needs_validation(before, system)) {
@@ -45,7 +41,7 @@ pub(super) fn new_objection(
 }
 
 /// Refuses a reload that would lose a script that running systems use: their hooks could not run.
-pub(super) fn check_scripts_present(before: &Model, after: &Model) -> Result<(), String> {
+pub(super) fn check_scripts_present(before: &Config, after: &Config) -> Result<(), String> {
     for name in &after.lua.missing {
         let was_present = !before.lua.missing.contains(name);
         if was_present && before.systems.iter().any(|system| system.alive == *name || system.down == *name) {
@@ -60,7 +56,7 @@ pub(super) fn check_scripts_present(before: &Model, after: &Model) -> Result<(),
 
 /// Returns whether a change of a system shows its scripts anything new: other settings, or an added
 /// or changed item. The removal of an item is always allowed.
-fn needs_validation(before: &ModelSystem, after: &ModelSystem) -> bool {
+fn needs_validation(before: &System, after: &System) -> bool {
     let has_same_settings =
         before.is_same_for_hooks(after) && before.config == after.config && before.hooks == after.hooks;
     if !has_same_settings {
@@ -73,7 +69,7 @@ fn needs_validation(before: &ModelSystem, after: &ModelSystem) -> bool {
         || modified.any(|(old, new)| !is_same_for_scripts(&before.items[*old], &after.items[*new]))
 }
 
-fn is_same_for_scripts(old: &ModelItem, new: &ModelItem) -> bool {
+fn is_same_for_scripts(old: &Item, new: &Item) -> bool {
     // `own` has the settings of the item itself, as opposed to those of its system.
     old.name == new.name && old.own == new.own && old.ip == new.ip
 }

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use crate::base::id::ServerHash;
 use crate::base::{limits, quorum};
 use crate::catalog::Edit;
-use crate::config::{Model, Server};
+use crate::config::{Config, Server};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange, agreement};
@@ -25,8 +25,8 @@ impl Replica {
     /// If the request changes more than one vote, or another such change is under way.
     pub(crate) fn needs_voter_consent(
         &self,
-        before: &Model,
-        after: &Model,
+        before: &Config,
+        after: &Config,
         request: &EditRequest,
     ) -> Result<bool, String> {
         let changed = changed_voters(before, after);
@@ -51,7 +51,7 @@ impl Replica {
 
     /// Returns whether a change has to wait until the voters of a new cluster have agreed on their
     /// first set. `after` is the resulting config.
-    fn needs_first_voter_set(&self, change: &RequestedChange, after: &Model) -> bool {
+    fn needs_first_voter_set(&self, change: &RequestedChange, after: &Config) -> bool {
         if !self.agreement.awaits_first_voter_set {
             return false;
         }
@@ -79,7 +79,7 @@ impl Replica {
     /// Returns the positions of the servers that are to get a vote, ascending: those that were
     /// promised a vote when they were added, and, if too few servers vote, the spares, which joined
     /// when enough others voted.
-    pub(crate) fn pending_voters(&self, config: &Model) -> Vec<usize> {
+    pub(crate) fn pending_voters(&self, config: &Config) -> Vec<usize> {
         let too_few = config.voters.len() < limits::AUTO_VOTER_TARGET;
         let mut pending = Vec::new();
         for (server, spec) in config.servers.iter().enumerate() {
@@ -126,9 +126,9 @@ impl ReplicaManager {
 /// A *custom* quorum is one that the config sets to something other than the majority. Its change
 /// needs consent like the change of one vote. So if only such a quorum changes, the result has one
 /// arbitrary voter instead of being empty.
-pub(crate) fn changed_voters(before: &Model, after: &Model) -> Vec<String> {
+pub(crate) fn changed_voters(before: &Config, after: &Config) -> Vec<String> {
     let (old, new) = (voter_ids(before), voter_ids(after));
-    let has_custom_quorum = |config: &Model| config.quorum != quorum::majority(config.voters.len());
+    let has_custom_quorum = |config: &Config| config.quorum != quorum::majority(config.voters.len());
     let changes_custom_quorum =
         before.quorum != after.quorum && (has_custom_quorum(before) || has_custom_quorum(after));
     if old == new && changes_custom_quorum {
@@ -137,12 +137,12 @@ pub(crate) fn changed_voters(before: &Model, after: &Model) -> Vec<String> {
     old.symmetric_difference(&new).map(|id| (*id).to_owned()).collect()
 }
 
-fn voter_ids(config: &Model) -> BTreeSet<&str> {
+fn voter_ids(config: &Config) -> BTreeSet<&str> {
     config.voters.iter().map(|voter| config.servers[*voter].id.as_str()).collect()
 }
 
 /// Returns a note on the new voters for the operator; empty if they do not change.
-pub(crate) fn describe_new_voters(before: &Model, after: &Model) -> String {
+pub(crate) fn describe_new_voters(before: &Config, after: &Config) -> String {
     if changed_voters(before, after).is_empty() {
         return String::new();
     }
@@ -150,7 +150,7 @@ pub(crate) fn describe_new_voters(before: &Model, after: &Model) -> String {
 }
 
 /// Returns the previous voters if they change.
-pub(crate) fn former_voters(before: &Model, after: &Model) -> Option<BTreeSet<ServerHash>> {
+pub(crate) fn former_voters(before: &Config, after: &Config) -> Option<BTreeSet<ServerHash>> {
     let voters = before.voters.iter().map(|voter| before.servers.hash_at(*voter));
     (!changed_voters(before, after).is_empty()).then(|| voters.collect())
 }

@@ -14,7 +14,7 @@ use super::VoterAgreement;
 use crate::base::quorum::majority;
 use crate::base::voter_set::Voter;
 use crate::catalog::Edit;
-use crate::config::{Model, VOTES};
+use crate::config::{Config, VOTES};
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
@@ -26,7 +26,7 @@ impl VoterAgreement {
     /// set is not settled, while a voter runs with another disk than the set names, and while the
     /// running config has other voters than `wanted`, the config in the catalog. Older releases go
     /// by the catalog's list (rule V17 in `rules::voters`).
-    pub(crate) fn is_changing(&self, base: &LowerLayers, wanted: &Model) -> bool {
+    pub(crate) fn is_changing(&self, base: &LowerLayers, wanted: &Config) -> bool {
         let Some(set) = self.set() else { return false };
         !set.is_settled()
             || set.voters.iter().any(|voter| self.has_new_disk(base, voter))
@@ -148,7 +148,7 @@ struct UnusableVoters<'a> {
 
 impl UnusableVoters<'_> {
     /// Describes why the voters cannot agree, and how to go on without the absent ones.
-    fn into_hint(self, config: &Model, is_settled: bool) -> OperatorHint {
+    fn into_hint(self, config: &Config, is_settled: bool) -> OperatorHint {
         let Self { absent, removable, with_new_disk } = self;
         let cause = match with_new_disk[..] {
             [] if is_settled => "that takes a majority of the voters".to_owned(),

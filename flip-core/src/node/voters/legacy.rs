@@ -8,7 +8,7 @@
 use super::{POLL_INTERVAL, VoterAgreement};
 use crate::base::coverage::reached;
 use crate::base::voter_set::ClusterFounding;
-use crate::config::Model;
+use crate::config::Config;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::base::LowerLayers;
 use crate::wire::voters::{AGREEMENT_VERSION, Acceptor, VoterSource};
@@ -16,7 +16,7 @@ use crate::wire::voters::{AGREEMENT_VERSION, Acceptor, VoterSource};
 impl VoterAgreement {
     /// Falls back to the voters that the config lists if a member runs an older release. `wanted`
     /// is the config before the voter set was applied to it.
-    pub(super) fn fall_back_for_older_members(&mut self, base: &mut LowerLayers, wanted: &Model) {
+    pub(super) fn fall_back_for_older_members(&mut self, base: &mut LowerLayers, wanted: &Config) {
         // A large cluster limits how often this runs: each member that comes up wakes the
         // agreement, and the check below visits all members.
         if base.cx.is_large_cluster() && base.cx.now < self.next_version_check {

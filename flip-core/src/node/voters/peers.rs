@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use super::VoterAgreement;
 use crate::base::time::Time;
 use crate::base::voter_set::DiskId;
-use crate::config::Model;
+use crate::config::Config;
 use crate::node::items::base::LowerLayers;
 use crate::node::leases::claims::Succession;
 use crate::wire::voters::{Reassembly, VOTER_MESSAGE_KIND, VoterMessage, VoterStatus};
@@ -94,7 +94,7 @@ impl VoterAgreement {
     }
 
     /// Drops the records of servers that the config no longer has.
-    pub(super) fn drop_former_peers(&mut self, config: &Model) {
+    pub(super) fn drop_former_peers(&mut self, config: &Config) {
         self.peers.retain(|name, _| config.servers.with_id(name).is_some());
     }
 }

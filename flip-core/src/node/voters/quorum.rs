@@ -15,7 +15,7 @@ use super::VoterAgreement;
 use crate::base::quorum::majority;
 use crate::base::time::Time;
 use crate::base::voter_set::{DiskId, Voter, VoterSet, is_majority, is_quorum};
-use crate::config::Model;
+use crate::config::Config;
 use crate::node::items::base::LowerLayers;
 use crate::wire::voters::VoterStatus;
 
@@ -163,7 +163,7 @@ impl VoterAgreement {
 
 /// Returns the position of a server that is probably a voter. The library asks for each voter in
 /// each turn, and a search among all members would be a tenth of its work.
-fn position_of_voter(config: &Model, name: &str) -> Option<usize> {
+fn position_of_voter(config: &Config, name: &str) -> Option<usize> {
     let voter = config.voters.iter().copied().find(|voter| config.servers[*voter].id == name);
     voter.or_else(|| config.servers.with_id(name))
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::VoterAgreement;
 use super::departures::is_staying;
 use crate::base::voter_set::{DiskId, Voter, VoterSet, is_majority};
-use crate::config::Model;
+use crate::config::Config;
 use crate::node::items::base::LowerLayers;
 use crate::node::membership::leaving::LeaveState;
 use crate::node::replica::ReplicaManager;
@@ -28,7 +28,7 @@ const STOP_DELAY: Duration = Duration::from_millis(500);
 
 /// Returns how long a server that leaves may stay for its vote. Each change of the voters takes
 /// about one quarantine, and there may be two: one that is under way, and this server's own.
-pub(crate) fn handover_timeout(config: &Model) -> Duration {
+pub(crate) fn handover_timeout(config: &Config) -> Duration {
     2 * quarantine_duration(config.lease) + HANDOVER_TIMEOUT
 }
 

@@ -63,7 +63,7 @@ fn nobody_takes_items_alone_because_a_name_was_not_found() {
         let mut config = named("ab", "a", 1, "");
         config.quorum = quorum;
         config.systems[0].items = testing::items(2);
-        config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = IsolationPolicy::Take);
+        config.systems[0].items.update_all(|item| item.policy.isolated = IsolationPolicy::Take);
         lan.add_node(config);
         lan.run(90 * SECOND);
         let status = lan[0].status(lan.now);

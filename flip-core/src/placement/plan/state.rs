@@ -5,56 +5,34 @@
 //! A *mature* server is past its hold-down. Servers are given by their positions in the config.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::member_stage::MemberStage;
 use crate::base::time::Time;
-use crate::config::{Model, ModelItem};
+use crate::config::{Config, Item};
 use crate::placement::eligible::EligibilitySource;
 use crate::placement::{HolderList, fitness_report};
 
-/// All that placement depends on.
+/// A node's knowledge of the cluster, as far as placement depends on it.
 #[derive(Clone, Debug)]
 pub struct ClusterState {
-    /// The servers and items.
-    pub present: ClusterSnapshot,
-    /// The current time.
-    pub now: Time,
-    /// The end of each server's hold-down. It has precedence over [`ServerCondition::mature`].
-    pub mature: Vec<Time>,
-    /// False while a server runs a release without sticky placement, which reassigns all items with
-    /// each change.
-    pub steady: bool,
-}
-
-impl From<&ClusterSnapshot> for ClusterState {
-    fn from(present: &ClusterSnapshot) -> Self {
-        let now = Time::ZERO;
-        let never = now + Duration::MAX / 2;
-        let mature = present.servers.iter().map(|server| if server.mature { now } else { never }).collect();
-        Self { now, mature, steady: true, present: present.clone() }
-    }
-}
-
-/// A node's knowledge of the cluster, as far as placement depends on it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ClusterSnapshot {
     /// The servers, in listed order.
     pub servers: Vec<ServerCondition>,
     /// Items that some server holds, or that are not equally fit on all servers.
     pub items: BTreeMap<ItemId, ItemCondition>,
+    /// The current time.
+    pub now: Time,
 }
 
-impl ClusterSnapshot {
+impl ClusterState {
     /// Returns whether a server is live. One that the snapshot lacks counts as live.
     pub(super) fn is_live(&self, server: usize) -> bool {
         self.servers.get(server).is_none_or(|condition| condition.live)
     }
 
     /// Returns the live servers that hold an item, or are about to.
-    pub(super) fn live_holders(&self, item: &ModelItem) -> impl Iterator<Item = usize> {
+    pub(super) fn live_holders(&self, item: &Item) -> impl Iterator<Item = usize> {
         let holders = self.items.get(&item.id).into_iter().flat_map(|condition| &condition.holds);
         holders.copied().filter(|holder| self.is_live(*holder))
     }
@@ -82,7 +60,7 @@ impl ClusterSnapshot {
 
     /// Makes the servers fit for an item that are unfit only by the hold-down of a health check.
     /// Returns whether there were any.
-    pub(super) fn end_check_hold_downs(&mut self, config: &Model, at: ItemRef) -> bool {
+    pub(super) fn end_check_hold_downs(&mut self, config: &Config, at: ItemRef) -> bool {
         let id = config.item_at(at).id;
         let Some(condition) = self.items.get(&id) else { return false };
         let fault_on = |server| fitness_report::decode_fault(config, at, |id| self.is_listed(server, id));
@@ -98,7 +76,7 @@ impl ClusterSnapshot {
         !recovered.is_empty()
     }
 
-    pub(super) fn fitness(&self, server: usize, item: &ModelItem) -> Fitness {
+    pub(super) fn fitness(&self, server: usize, item: &Item) -> Fitness {
         self.items
             .get(&item.id)
             .and_then(|condition| condition.unfit.get(&server))
@@ -118,13 +96,14 @@ pub struct ServerCondition {
     pub inactive: bool,
     /// True if it is shutting down.
     pub leaving: bool,
-    /// True if it has been up for long enough to get items.
-    pub mature: bool,
+    /// The end of its hold-down.
+    pub mature: Time,
 }
 
 impl ServerCondition {
     /// The condition of a server without any restrictions.
-    pub const WELL: Self = Self { live: true, drained: false, inactive: false, leaving: false, mature: true };
+    pub const WELL: Self =
+        Self { live: true, drained: false, inactive: false, leaving: false, mature: Time::ZERO };
 
     const fn is_ready(self) -> bool {
         self.live && !self.drained && !self.inactive && !self.leaving
@@ -146,7 +125,7 @@ pub struct ItemCondition {
 
 /// A cluster state, perhaps without one of its servers.
 pub(super) struct HypotheticalCluster<'a> {
-    pub config: &'a Model,
+    pub config: &'a Config,
     pub state: &'a ClusterState,
     /// A server that gets no items, whatever `state` says of it.
     pub failed_server: Option<usize>,
@@ -154,7 +133,7 @@ pub(super) struct HypotheticalCluster<'a> {
 
 impl HypotheticalCluster<'_> {
     fn item_condition(&self, at: ItemRef) -> Option<&ItemCondition> {
-        self.state.present.items.get(&self.config.item_at(at).id)
+        self.state.items.get(&self.config.item_at(at).id)
     }
 }
 
@@ -164,32 +143,31 @@ impl EligibilitySource for HypotheticalCluster<'_> {
     }
 
     fn hold_down_end(&self, server: usize) -> Option<Time> {
-        let condition = self.state.present.servers.get(server).copied().unwrap_or(ServerCondition::WELL);
-        let mature = self.state.mature.get(server).copied().unwrap_or(self.state.now);
-        (condition.is_ready() && self.failed_server != Some(server)).then_some(mature)
+        let condition = self.state.servers.get(server).copied().unwrap_or(ServerCondition::WELL);
+        (condition.is_ready() && self.failed_server != Some(server)).then_some(condition.mature)
     }
 
     fn is_drained_but_otherwise_ready(&self, server: usize) -> bool {
-        let Some(&condition) = self.state.present.servers.get(server) else { return false };
+        let Some(&condition) = self.state.servers.get(server) else { return false };
         let undrained = ServerCondition { drained: false, ..condition };
         condition.drained && undrained.is_ready() && self.failed_server != Some(server)
     }
 
     fn stage(&self, server: usize) -> MemberStage {
-        fitness_report::decode_stage(|id| self.state.present.is_listed(server, id))
+        fitness_report::decode_stage(|id| self.state.is_listed(server, id))
     }
 
     fn is_any_unfit(&self) -> bool {
-        let mut items = self.state.present.items.iter();
+        let mut items = self.state.items.iter();
         items.any(|(id, condition)| !condition.unfit.is_empty() && fitness_report::is_fault(*id))
     }
 
     fn fitness(&self, server: usize, at: ItemRef) -> Fitness {
-        self.state.present.fitness(server, self.config.item_at(at))
+        self.state.fitness(server, self.config.item_at(at))
     }
 
     fn check_results(&self, server: usize, at: ItemRef) -> Vec<bool> {
-        fitness_report::decode_check_results(self.config, at, |id| self.state.present.is_listed(server, id))
+        fitness_report::decode_check_results(self.config, at, |id| self.state.is_listed(server, id))
     }
 
     fn is_failing(&self, server: usize, at: ItemRef) -> bool {

@@ -4,10 +4,10 @@
 //! drained and hands its items over, and then it is gone together with its vote. So an item is lost
 //! if no other server may hold it, or if the remaining voters are no quorum and the item needs one.
 
-use super::{ClusterSnapshot, ClusterState, holders_without_quorum, place_all, quorum_after};
+use super::{ClusterState, holders_without_quorum, place_all, quorum_after};
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
-use crate::config::Model;
+use crate::config::Config;
 use crate::placement::Holders;
 
 /// What would be missing if a server stopped after it has handed its items over.
@@ -27,8 +27,8 @@ pub(crate) struct StopImpact {
 /// Another server that is drained and has no items may stop at any time, so it counts as stopped.
 /// Otherwise several drained servers could ask at once, and each would be allowed to stop because
 /// it counts on the votes of the others.
-pub(crate) fn impact_of_stop(config: &Model, cluster: &ClusterState, server: usize) -> StopImpact {
-    let present = &cluster.present;
+pub(crate) fn impact_of_stop(config: &Config, cluster: &ClusterState, server: usize) -> StopImpact {
+    let present = cluster;
     let stopped_servers: Vec<_> = (0..config.servers.len())
         .filter(|other| *other == server || is_down_or_fully_drained(present, *other))
         .collect();
@@ -40,14 +40,14 @@ pub(crate) fn impact_of_stop(config: &Model, cluster: &ClusterState, server: usi
 
     // Phase 1: the server is drained and hands its items over. Without a quorum, nothing moves.
     let mut after = cluster.clone();
-    after.present.servers[server].drained = true;
+    after.servers[server].drained = true;
     let placed_after_drain = had_quorum.then(|| place_all(config, &after));
 
     // Phase 2: it stops.
     for server in &stopped_servers {
-        after.present.set_down(*server);
+        after.set_down(*server);
     }
-    let has_quorum = quorum_after(config, &after.present).seen;
+    let has_quorum = quorum_after(config, &after).seen;
     let placed_after_stop = place_all(config, &after);
 
     let mut lost_items = Vec::new();
@@ -79,7 +79,7 @@ pub(crate) fn impact_of_stop(config: &Model, cluster: &ClusterState, server: usi
                 || (works_only_here && !after_stop.is_empty() && after_stop.iter().all(is_last_resort))
         } else {
             // The item's `isolated` policy decides whether it stays, moves or is released.
-            holders_without_quorum(item, before_stop, after_stop, &after.present).is_empty()
+            holders_without_quorum(item, before_stop, after_stop, &after).is_empty()
         };
         if is_lost {
             lost_items.push(at);
@@ -89,7 +89,7 @@ pub(crate) fn impact_of_stop(config: &Model, cluster: &ClusterState, server: usi
 }
 
 /// Returns whether a server is down, or is drained and has no items.
-fn is_down_or_fully_drained(present: &ClusterSnapshot, server: usize) -> bool {
+fn is_down_or_fully_drained(present: &ClusterState, server: usize) -> bool {
     let condition = present.servers[server];
     if !condition.live {
         return true;

@@ -7,12 +7,12 @@
 //! The item's policy `isolated` changes the need for a quorum. With `Take`, none is needed. With
 //! `Drop`, even the holder keeps the item only while a quorum renews its lease.
 
+use super::ClusterState;
 use super::state::HypotheticalCluster;
-use super::{ClusterSnapshot, ClusterState};
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::sorted_map::SortedMap;
-use crate::config::{Check, Config, IsolationPolicy, Model, SystemKind};
+use crate::config::{Check, Config, IsolationPolicy, SystemKind};
 use crate::placement::eligible::SystemRules;
 
 /// An item that no server could take if its holder died.
@@ -37,20 +37,6 @@ pub enum TakeoverBlocker {
     Servers,
 }
 
-/// Returns the items that no server could take if their holder died, in listed order. A server
-/// counts as a standby only if its checks pass. So a server whose checks have no result yet does
-/// not count, nor does one with failing checks that placement would use as a last resort.
-///
-/// For an item that follows a role, such as that of a primary, a server may fail its checks: it can
-/// have the item once it gets the role.
-#[must_use]
-pub fn unprotected_items(config: &Config, cluster: impl Into<ClusterState>) -> Vec<UnprotectedItem> {
-    let config = &Model::from(config);
-    let follows_role = |at, _| config.item_checks(at).any(Check::tests_a_role);
-    let faults = KnownFaults { is_harmless: &follows_role, withholds_vote: &|_| false };
-    unprotected_items_given_faults(config, &cluster.into(), &Vec::from_iter(config.item_refs()), &faults)
-}
-
 /// The faults of servers that a node knows of, and that a [`ClusterState`] lacks.
 pub(crate) struct KnownFaults<'a> {
     /// Returns whether a server is a standby for an item, although the item is unhealthy there.
@@ -59,9 +45,14 @@ pub(crate) struct KnownFaults<'a> {
     pub(crate) withholds_vote: &'a dyn Fn(usize) -> bool,
 }
 
-/// Like [`unprotected_items`], among some items, for a caller that knows the faults of the servers.
-pub(crate) fn unprotected_items_given_faults(
-    config: &Model,
+/// Returns the items that no server could take if their holder died, in listed order. A server
+/// counts as a standby only if its checks pass. So a server whose checks have no result yet does
+/// not count, nor does one with failing checks that placement would use as a last resort.
+///
+/// For an item that follows a role, such as that of a primary, a server may fail its checks: it can
+/// have the item once it gets the role.
+pub(crate) fn unprotected_items(
+    config: &Config,
     state: &ClusterState,
     items: &[ItemRef],
     faults: &KnownFaults<'_>,
@@ -72,7 +63,7 @@ pub(crate) fn unprotected_items_given_faults(
     // The items of a system in trial mode are still managed by another failover tool.
     for &item in items.iter().filter(|at| !config.systems[at.system].trial) {
         let spec = config.item_at(item);
-        let mut holders = state.present.live_holders(spec);
+        let mut holders = state.live_holders(spec);
         let Some(holder) = holders.next() else { continue };
 
         // In a replicated system, several servers hold the item at once. A second holder whose
@@ -80,7 +71,7 @@ pub(crate) fn unprotected_items_given_faults(
         // end the quorum that renews the lease.
         let has_other_replica = config.systems[item.system].kind == SystemKind::Replicate
             && spec.policy.isolated != IsolationPolicy::Drop
-            && holders.any(|other| state.present.fitness(other, spec) == Fitness::Fit);
+            && holders.any(|other| state.fitness(other, spec) == Fitness::Fit);
         // A retired item is no longer in the config file, and only waits to be released.
         if spec.retired || has_other_replica {
             continue;
@@ -90,7 +81,7 @@ pub(crate) fn unprotected_items_given_faults(
         let rules = rules_without_holder
             .entry((item.system, holder))
             .or_insert_with(|| SystemRules::new(config, item.system, cluster));
-        if let Some(because) = takeover_blocker(config, &state.present, item, holder, rules, faults) {
+        if let Some(because) = takeover_blocker(config, state, item, holder, rules, faults) {
             unprotected.push(UnprotectedItem { item, holder, because });
         }
     }
@@ -100,8 +91,8 @@ pub(crate) fn unprotected_items_given_faults(
 /// Returns what would keep all others from taking an item if its holder died; none if one could.
 /// `rules` are those without the holder.
 fn takeover_blocker(
-    config: &Model,
-    present: &ClusterSnapshot,
+    config: &Config,
+    present: &ClusterState,
     at: ItemRef,
     holder: usize,
     rules: &SystemRules<HypotheticalCluster>,

@@ -3,6 +3,8 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemId;
+use crate::base::time::Time;
+use crate::config::Check;
 use crate::config::{CheckKind, PlacementConstraints};
 use crate::testing;
 use crate::testing::cluster::{MS, TestCluster};
@@ -13,8 +15,12 @@ fn five() -> Config {
     config
 }
 
-fn well(config: &Config) -> ClusterSnapshot {
-    ClusterSnapshot { servers: vec![ServerCondition::WELL; config.servers.len()], items: BTreeMap::new() }
+fn well(config: &Config) -> ClusterState {
+    ClusterState {
+        servers: vec![ServerCondition::WELL; config.servers.len()],
+        items: BTreeMap::new(),
+        now: Time::ZERO,
+    }
 }
 
 fn down(id: &str) -> WhatIf {
@@ -44,7 +50,7 @@ fn one_server_dies_and_only_its_items_move() {
 fn a_table_of_what_ifs() {
     let all = "down a; down b|drain c|up a|undrain c|add x";
     let config = five();
-    let ask = |text: &str, present: &ClusterSnapshot| {
+    let ask = |text: &str, present: &ClusterState| {
         let one = |word: &str| {
             let (what, id) = word.trim().split_once(' ').expect("what and whom");
             let id = id.to_owned();
@@ -90,8 +96,8 @@ fn a_table_of_what_ifs() {
 #[test]
 fn without_a_quorum_items_go_by_their_policy() {
     let mut config = five();
-    config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
-    config.systems[0].items[1].policy.isolated = IsolationPolicy::Take;
+    config.systems[0].items.edit(0).policy.isolated = IsolationPolicy::Drop;
+    config.systems[0].items.edit(1).policy.isolated = IsolationPolicy::Take;
     // Three of the five servers are gone, so d and e have no quorum.
     let answer = plan(&config, &well(&config), vec![down("a"), down("b"), down("c")]).unwrap();
     assert!(!answer.quorum.seen && answer.quorum.live_voters == 2 && answer.notes.len() == 1);
@@ -108,7 +114,7 @@ fn without_a_quorum_items_go_by_their_policy() {
 #[test]
 fn what_is_unclean_or_unfit_is_seen() {
     let mut config = five();
-    config.systems[0].items[0].checks = vec![testing::program_check("/x")];
+    config.systems[0].items.edit(0).checks = vec![testing::program_check("/x")];
     let id = |item: usize| config.systems[0].items[item].id;
     let mut present = well(&config);
     let unfit = (1..4).map(|server| (server, Fitness::Unhealthy)).collect();
@@ -125,14 +131,14 @@ fn what_is_unclean_or_unfit_is_seen() {
 #[test]
 fn a_server_in_hold_down_gets_an_item_that_fails_on_all_others() {
     let mut config = five();
-    config.systems[0].items[0].checks.clear();
+    config.systems[0].items.edit(0).checks.clear();
     let mut present = well(&config);
-    present.servers[4].mature = false;
+    present.servers[4].mature = Time::from_millis(1000);
 
     for (failing, expected) in [(0..3, 3), (0..4, 4)] {
         let condition = ItemCondition { failing: failing.collect(), ..ItemCondition::default() };
         present.items.insert(config.systems[0].items[0].id, condition);
-        assert_eq!(place(&config, &present)[0][0][..], [expected]);
+        assert_eq!(place_all(&config, &present)[0][0][..], [expected]);
     }
 }
 
@@ -179,7 +185,7 @@ fn the_plan_of_a_death_is_what_then_happens() {
 /// Servers a, b and c. The item is on a, and all three may have it.
 #[test]
 fn who_could_take_an_item_if_its_holder_died() {
-    type Change = fn(&mut Config, &mut ClusterSnapshot);
+    type Change = fn(&mut Config, &mut ClusterState);
     let table: Vec<(&str, Option<TakeoverBlocker>, Change)> = vec![
         ("nobody has it", None, |_, now| now.items.clear()),
         ("it was on b, which is dead", Some(TakeoverBlocker::Quorum), |config, now| {
@@ -196,7 +202,7 @@ fn who_could_take_an_item_if_its_holder_died() {
             known.unfit = [(1, Fitness::Unhealthy), (2, Fitness::Unhealthy)].into();
         }),
         ("b and c are standbys of a database", None, |config, now| {
-            let item = &mut config.systems[0].items[0];
+            let item = &mut *config.systems[0].items.edit(0);
             item.checks = vec![testing::check(CheckKind::Lua { script: "is_leader".into() })];
             let known = now.items.get_mut(&item.id).expect("it is held");
             known.unfit = [(1, Fitness::Unhealthy), (2, Fitness::Unhealthy)].into();
@@ -204,11 +210,11 @@ fn who_could_take_an_item_if_its_holder_died() {
         ("one voter is dead", Some(TakeoverBlocker::Quorum), |_, now| now.servers[2].live = false),
         ("one voter is dead, and the item is `take`", None, |config, now| {
             now.servers[2].live = false;
-            config.systems[0].items[0].policy.isolated = IsolationPolicy::Take;
+            config.systems[0].items.edit(0).policy.isolated = IsolationPolicy::Take;
         }),
         ("the config gives it to a alone", Some(TakeoverBlocker::Config), |config, _| {
             let placing = PlacementConstraints { servers: Some(vec![0]), ..PlacementConstraints::default() };
-            config.systems[0].items[0].placing = Some(placing.into());
+            config.systems[0].items.edit(0).placing = Some(placing.into());
         }),
         ("all voters are needed", Some(TakeoverBlocker::Config), |config, _| config.quorum = 3),
     ];
@@ -219,7 +225,13 @@ fn who_could_take_an_item_if_its_holder_died() {
         let known = ItemCondition { holds: [0].into(), ..ItemCondition::default() };
         present.items.insert(config.systems[0].items[0].id, known);
         change(&mut config, &mut present);
-        let found: Vec<_> = unprotected_items(&config, &present).iter().map(|one| one.because).collect();
+        let follows_role = |at, _| config.item_checks(at).any(Check::tests_a_role);
+        let faults = KnownFaults { is_harmless: &follows_role, withholds_vote: &|_| false };
+        let found: Vec<_> =
+            unprotected_items(&config, &present, &Vec::from_iter(config.item_refs()), &faults)
+                .iter()
+                .map(|one| one.because)
+                .collect();
         assert_eq!(found, Vec::from_iter(expected), "{situation}");
     }
 }
@@ -227,9 +239,9 @@ fn who_could_take_an_item_if_its_holder_died() {
 /// Servers a, b and c. The item is on a, which is asked whether it may stop.
 #[test]
 fn a_server_may_stop_if_others_have_its_items_then() {
-    type Change = fn(&mut Config, &mut ClusterSnapshot);
+    type Change = fn(&mut Config, &mut ClusterState);
     fn drop(config: &mut Config) {
-        config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
+        config.systems[0].items.edit(0).policy.isolated = IsolationPolicy::Drop;
     }
     let table: Vec<(&str, bool, Change)> = vec![
         ("all are well", true, |_, _| {}),
@@ -271,7 +283,7 @@ fn a_server_may_stop_if_others_have_its_items_then() {
         let known = ItemCondition { holds: [0].into(), ..ItemCondition::default() };
         present.items.insert(config.systems[0].items[0].id, known);
         change(&mut config, &mut present);
-        let lost = stop::impact_of_stop(&config.into(), &(&present).into(), 0);
+        let lost = stop::impact_of_stop(&config, &present, 0);
         assert_eq!(lost.lost_items.is_empty(), may_stop, "{situation}: {lost:?}");
     }
 }

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterState, ServerCondition, stop};
-use crate::config::{IsolationPolicy, Item, Model};
+use crate::config::{Config, IsolationPolicy, Item};
 
 /// A hypothetical event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,31 +34,28 @@ pub enum WhatIf {
 /// Changes the config and the state as an event would, and adds notes for the operator.
 pub(super) fn apply_what_if(
     event: &WhatIf,
-    config: &mut Model,
+    config: &mut Config,
     state: &mut ClusterState,
     notes: &mut Vec<String>,
 ) -> Result<(), String> {
-    let present = &mut state.present;
     match event {
         WhatIf::Down(id) => {
             let server = config.server_called(id)?;
-            if !present.servers[server].live {
+            if !state.servers[server].live {
                 notes.push(format!("{id} is already down"));
             }
-            present.set_down(server);
+            state.set_down(server);
         }
         WhatIf::Up(id) => {
             let server = config.server_called(id)?;
-            if present.servers[server].live {
+            if state.servers[server].live {
                 notes.push(format!("{id} is already up"));
             } else {
-                // The daemon starts afresh, and only the operator's drain flag carries over.
-                present.clear_reports_of(server);
-                let drained = present.servers[server].drained;
-                present.servers[server] = ServerCondition { drained, ..ServerCondition::WELL };
-                // A server that returns is in its hold-down until the time in `mature`. The plan
-                // shows the final state, in which that time is over.
-                state.mature[server] = state.now;
+                // The daemon starts afresh, and only the operator's drain flag carries over. The
+                // plan shows the final state, in which its hold-down is over.
+                state.clear_reports_of(server);
+                let drained = state.servers[server].drained;
+                state.servers[server] = ServerCondition { drained, ..ServerCondition::WELL };
                 if drained {
                     notes.push(format!("{id} is drained until flip undrain {id}"));
                 }
@@ -66,18 +63,18 @@ pub(super) fn apply_what_if(
         }
         WhatIf::Stop(id) => {
             for server in stop::impact_of_stop(config, state, config.server_called(id)?).stopped_servers {
-                state.present.set_down(server);
+                state.set_down(server);
             }
         }
-        WhatIf::Drain(id) => present.servers[config.server_called(id)?].drained = true,
-        WhatIf::Undrain(id) => present.servers[config.server_called(id)?].drained = false,
+        WhatIf::Drain(id) => state.servers[config.server_called(id)?].drained = true,
+        WhatIf::Undrain(id) => state.servers[config.server_called(id)?].drained = false,
         WhatIf::AddItem { system, name } => add_item(config, system, name)?,
     }
     Ok(())
 }
 
 /// Adds an item to the end of a system, with the isolation policy of the item before it.
-fn add_item(config: &mut Model, system: &str, name: &str) -> Result<(), String> {
+fn add_item(config: &mut Config, system: &str, name: &str) -> Result<(), String> {
     let Some(spec) = config.systems.iter_mut().find(|spec| spec.name == system) else {
         let known: Vec<_> = config.systems.iter().map(|spec| spec.name.as_str()).collect();
         return Err(format!("there is no system {system}; known systems: {}", known.join(", ")));

@@ -12,7 +12,6 @@ use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemId;
 use crate::base::sorted_map::SortedMap;
 use crate::config::Config;
-use crate::config::ItemStore;
 
 /// For each item whose hook is running, the reason why the hook was started.
 #[derive(Debug, Default)]
@@ -29,14 +28,9 @@ impl MoveCauses {
 
     /// Sets the cause in the record of `event` if the item is now active or released, and returns
     /// that cause. Call it for all events of a node in their order, each with its config.
-    pub fn add(
-        &mut self,
-        record: &mut Record,
-        event: &Event,
-        config: &Config<impl ItemStore>,
-    ) -> Option<Reason> {
+    pub fn add(&mut self, record: &mut Record, event: &Event, config: &Config) -> Option<Reason> {
         let Event::Item { item, to, reason, .. } = event else { return None };
-        let id = config.systems[item.system].items.view(item.item)?.id;
+        let id = config.systems[item.system].items.get(item.item)?.id;
         match to {
             ItemState::Acquiring | ItemState::Releasing => {
                 self.0.insert(id, *reason);

@@ -10,7 +10,6 @@ use super::EventLevel::{Debug, Error, Info, Warning};
 use super::{EventLevel, Record, fractional_millis};
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::CheckRef;
-use crate::config::ItemStore;
 use crate::config::{Check, Config, IsolationPolicy, format_mac};
 use crate::report::shell::shell_operand;
 
@@ -45,7 +44,7 @@ impl Record {
     }
 }
 
-pub(super) fn event_record(event: &Event, config: &Config<impl ItemStore>) -> Record {
+pub(super) fn event_record(event: &Event, config: &Config) -> Record {
     match event {
         // Members.
         Event::Started { generation } => {
@@ -227,7 +226,7 @@ pub(super) fn event_record(event: &Event, config: &Config<impl ItemStore>) -> Re
         Event::Unclean { server, item, unclean } => {
             let record = if *unclean {
                 let name =
-                    shell_operand(config.systems[item.system].items.view(item.item).map_or("", |it| it.name));
+                    shell_operand(config.systems[item.system].items.get(item.item).map_or("", |it| &it.name));
                 let text = format!(
                     "item may still be active on the member, so failover is blocked; make sure that the item \
                      is released there, then run: flip confirm-released {name}"
@@ -376,7 +375,7 @@ pub(crate) fn describe_clock_drift(ppm: i64) -> String {
 }
 
 /// Describes the behaviour of the items without a quorum.
-fn describe_isolation_policy(config: &Config<impl ItemStore>) -> &'static str {
+fn describe_isolation_policy(config: &Config) -> &'static str {
     let has_policy = |isolated| config.systems.iter().any(|system| system.items.has_policy(isolated));
 
     match (has_policy(IsolationPolicy::Drop), has_policy(IsolationPolicy::Take)) {
@@ -393,6 +392,6 @@ fn describe_isolation_policy(config: &Config<impl ItemStore>) -> &'static str {
 }
 
 /// Returns whether only one server passes this check at a time, as with "is the database primary".
-fn is_role_check(config: &Config<impl ItemStore>, at: CheckRef) -> bool {
+fn is_role_check(config: &Config, at: CheckRef) -> bool {
     config.check(at).is_some_and(Check::tests_a_role)
 }

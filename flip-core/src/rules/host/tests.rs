@@ -4,6 +4,12 @@ use super::*;
 use crate::config::{IpItem, Item};
 use crate::testing;
 
+fn address(name: &str, ip: IpItem) -> Item {
+    let mut item = Item::plain("ip", name);
+    item.ip = Some(ip);
+    item
+}
+
 fn nic(name: &str, addresses: &[&str]) -> Nic {
     let address =
         |text: &&str| NicAddress { net: text.parse().expect("an address"), duplicate: DadState::None };
@@ -22,7 +28,7 @@ fn reported(nics: &[Nic], item: &str, interface: &str) -> Vec<String> {
     let mut config = testing::config("ab", "a");
     config.systems[0].alive = HANDLERS[0].0.into();
     let ip = IpItem::parse(item, &Interface::of(interface)).expect("an address");
-    config.systems[0].items = vec![Item { ip: Some(ip), ..Item::plain("ip", item) }];
+    config.systems[0].items = [address(item, ip)].into_iter().collect();
     let all = findings(&HostNetwork { nics: nics.to_vec(), fixed: None }, &config);
     all.into_iter().map(|found| format!("{}; {}", found.text, found.help)).collect()
 }
@@ -32,7 +38,7 @@ fn a_firewall_that_names_interfaces_has_to_name_those_of_flip() {
     let mut config = testing::config("ab", "a");
     let mut ip = IpItem::parse("10.0.0.9", &Interface::of("auto")).expect("an address");
     ip.parts[0].mac = Some([0, 0, 0x5e, 0, 1, 7]);
-    config.systems[0].items = vec![Item { ip: Some(ip), ..Item::plain("ip", "10.0.0.9") }];
+    config.systems[0].items = [address("10.0.0.9", ip)].into_iter().collect();
     let host = HostNetwork { nics: vec![nic("eth0", &["10.0.0.1/24"])], fixed: None };
     let reported = |config: &Config, names: &[&str]| {
         let named = names.iter().map(|name| (*name).to_owned()).collect();
@@ -43,7 +49,7 @@ fn a_firewall_that_names_interfaces_has_to_name_those_of_flip() {
     }
     let text = reported(&config, &["lo", "eth0"]).expect("packets are dropped");
     assert!(text.contains("the firewall drops packets for 10.0.0.9"), "{text}");
-    config.systems[0].items[0].ip.as_mut().unwrap().parts[0].mac = None;
+    config.systems[0].items.edit(0).ip.as_mut().unwrap().parts[0].mac = None;
     assert_eq!(reported(&config, &["lo", "eth0"]), None, "it comes in by eth0 itself");
 }
 
@@ -72,11 +78,11 @@ fn read_only_sysctls_are_reported_with_the_command_for_the_host() {
     ] {
         let mut ip = IpItem::parse(item, &Interface::of("eth0")).expect("an address");
         ip.parts[0].mac = Some([0, 0, 0x5e, 0, 1, 7]);
-        let items = [Item { ip: Some(ip), ..Item::plain("ip", item) }, Item::plain("ip", "x")];
-        config.systems[0].items = items.to_vec();
+        let items = [address(item, ip), Item::plain("ip", "x")];
+        config.systems[0].items = items.into_iter().collect();
         let expected: Vec<_> = expected.into_iter().map(str::to_owned).collect();
         assert_eq!(reported(&config, fixed, arp_ignore), expected, "{item} {fixed:?}");
-        config.systems[0].items[0].ip.as_mut().unwrap().parts[0].mac = None;
+        config.systems[0].items.edit(0).ip.as_mut().unwrap().parts[0].mac = None;
         assert_eq!(reported(&config, fixed, arp_ignore), [] as [&str; 0], "flip has nothing to set");
     }
 }

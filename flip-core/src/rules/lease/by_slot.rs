@@ -3,7 +3,7 @@
 use std::ops::{Index, IndexMut};
 
 use crate::config::index_map::reindex_item_vec;
-use crate::config::model::reserve_sparingly;
+use crate::config::items::reserve_sparingly;
 
 /// It grows only when it is written to, so it costs a server that does not vote nothing.
 #[derive(Debug)]

@@ -23,7 +23,7 @@
 use std::time::Duration;
 
 use crate::base::time::Time;
-use crate::config::{ItemProperty, Model, ModelItem, bounds};
+use crate::config::{Config, Item, ItemProperty, bounds};
 
 /// The longest `RuntimeWatchdogSec=` of a host that may hold an item with a fence.
 pub const MAX_WATCHDOG_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,15 +39,15 @@ pub(crate) fn stop_period(stop_timeout: Duration, needs_watchdog: bool) -> Durat
     if needs_watchdog { stop_timeout + RESET_TIMEOUT } else { stop_timeout }
 }
 
-impl ModelItem {
+impl Item {
     /// Returns for how long after its lease the item may still be on a silent holder.
     pub(crate) fn stop_period(&self) -> Duration {
         stop_period(self.stop_timeout.unwrap_or_default(), self.needs_watchdog)
     }
 }
 
-impl Model {
-    /// Returns the longest [`ModelItem::stop_period`].
+impl Config {
+    /// Returns the longest [`Item::stop_period`].
     pub(crate) fn longest_stop_period(&self) -> Duration {
         let items = self.items_with(ItemProperty::TimedStop);
         items.map(|at| self.item_at(at).stop_period()).max().unwrap_or_default()

@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use super::{promise_duration, stop_period};
-use crate::config::{Config, IsolationPolicy, ItemStore, TimingTradeoff};
+use crate::config::{Config, IsolationPolicy, TimingTradeoff};
 
 /// Returns for how long after its holder's last renewal the voters refuse an item to others.
 pub(crate) fn wait_after_renewal(lease: Duration, stop_period: Duration) -> Duration {
     promise_duration(lease + stop_period)
 }
 
-impl<L: ItemStore> Config<L> {
+impl Config {
     /// Returns the gains and costs of this config's timings.
     #[must_use]
     pub fn timing_tradeoff(&self) -> TimingTradeoff {
@@ -21,7 +21,7 @@ impl<L: ItemStore> Config<L> {
         let since_renewal = self.lease / 16;
 
         let (mut outage, mut leased) = (None::<Duration>, None);
-        for item in self.systems.iter().flat_map(|system| system.items.views()) {
+        for item in self.systems.iter().flat_map(|system| system.items.iter()) {
             let mut wait = detection;
             if item.policy.isolated == IsolationPolicy::Drop {
                 let stop = stop_period(item.stop_timeout.unwrap_or_default(), item.needs_watchdog);
@@ -57,9 +57,8 @@ mod tests {
         assert_eq!(config.timing_tradeoff().to_string(), expected);
 
         let mut forecast = |item: usize, stop_timeout: Option<u64>| {
-            let item = &mut config.systems[0].items[item];
-            item.policy.isolated = IsolationPolicy::Drop;
-            item.stop_timeout = stop_timeout.map(Duration::from_secs);
+            config.systems[0].items.edit(item).policy.isolated = IsolationPolicy::Drop;
+            config.systems[0].items.edit(item).stop_timeout = stop_timeout.map(Duration::from_secs);
             config.timing_tradeoff().to_string().split("; ").nth(1).unwrap().to_owned()
         };
         assert_eq!(forecast(0, None), r#"failover takes about 580 ms (up to 3.8 s for "drop" items)"#);

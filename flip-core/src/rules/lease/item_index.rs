@@ -9,9 +9,9 @@
 use hashbrown::HashTable;
 
 use crate::base::id::{ItemId, ItemRef};
+use crate::config::Config;
 use crate::config::index_map::IndexMap;
-use crate::config::model::reserve_sparingly;
-use crate::config::{Config, Model};
+use crate::config::items::reserve_sparingly;
 
 /// Numbers the items of all systems, so that per-item tables can be vectors.
 #[derive(Clone, Debug, Default)]
@@ -42,19 +42,14 @@ impl ItemIndex {
     /// The items of `config`, numbered in listed order.
     #[must_use]
     pub fn new(config: &Config) -> Self {
-        Self::of_model(&config.into())
-    }
-
-    /// Like [`Self::new`], for a model.
-    pub(crate) fn of_model(config: &Model) -> Self {
         let mut index = Self::default();
-        index.apply(&IndexMap::between(&config.with_systems(Vec::new()), config), config);
+        index.apply(&IndexMap::new(&config.with_systems(Vec::new()), config), config);
         index
     }
 
     /// Follows a change to the config `new`. Returns the slots of the removed items with their ids.
     /// These slots may belong to added items already.
-    pub(crate) fn apply(&mut self, to: &IndexMap, new: &Model) -> Vec<(usize, ItemId)> {
+    pub(crate) fn apply(&mut self, to: &IndexMap, new: &Config) -> Vec<(usize, ItemId)> {
         let mut vacated = Vec::new();
         for removed in to.removed_items() {
             let slot = self.at(*removed);

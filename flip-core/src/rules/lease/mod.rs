@@ -51,7 +51,6 @@ use crate::base::hash::{HashContext, finalize_u64};
 use crate::base::id::ItemId;
 pub use crate::base::limits::MAX_KERNEL_EXPIRY_DELAY;
 use crate::base::time::Time;
-use crate::config::ItemStore;
 use crate::config::{Config, System};
 use crate::io::Lifetime;
 
@@ -119,14 +118,14 @@ impl ClaimEpoch {
 /// The longest lease for which a server with this config may ask. A host without a fence may ask
 /// for [`UNFENCED_LEASE_TTL`], and no server knows whether another host has a fence.
 #[must_use]
-pub fn max_requested_lease(config: &Config<impl ItemStore>) -> Duration {
+pub fn max_requested_lease(config: &Config) -> Duration {
     config.lease.max(UNFENCED_LEASE_TTL)
 }
 
 /// Returns whether a voter has to store the length of its leases before it grants one. Without a
 /// `stored` length, its next run waits for [`UNFENCED_LEASE_TTL`] at least.
 #[must_use]
-pub fn must_store_lease(stored: Option<Duration>, config: &Config<impl ItemStore>) -> bool {
+pub fn must_store_lease(stored: Option<Duration>, config: &Config) -> bool {
     let needs_leases = config.systems.iter().any(System::has_leases);
     needs_leases && stored.unwrap_or(UNFENCED_LEASE_TTL) < config.lease
 }
@@ -244,7 +243,9 @@ mod tests {
         config.systems[0].items = crate::testing::items(3);
         config.systems.push(config.systems[0].clone());
         config.systems[2].items =
-            vec![crate::config::Item { id: ItemId(77), ..crate::config::Item::plain("test", "z") }];
+            [crate::config::Item { id: ItemId(77), ..crate::config::Item::plain("test", "z") }]
+                .into_iter()
+                .collect();
         let index = ItemIndex::new(&config);
         assert_eq!(index.len(), 4);
         for at in 0..index.len() {

@@ -50,7 +50,7 @@ impl Admin {
         let Some(node) = &self.fleet.machines[at].node else { return };
         let Some(catalog) = node.catalog() else { return };
 
-        let sees_peer = (0..2).all(|server| server == node.model().me || node.view().is_up(server));
+        let sees_peer = (0..2).all(|server| server == node.config().me || node.view().is_up(server));
         let reaches_peer = self.fleet.machines[peer].node.is_some() && self.fleet.network.cuts.is_empty();
         self.split_edits.note_config(at, Document::of_catalog(catalog), !(sees_peer && reaches_peer));
     }

@@ -386,7 +386,7 @@ impl TestCluster {
     /// Returns a node's fencing token for [`ITEM`].
     pub(crate) fn token(&self, at: usize) -> Option<u64> {
         let node = &self[at];
-        node.fencing_token(node.config().systems.first()?.items.first()?.id)
+        node.fencing_token(node.config().systems.first()?.items.get(0)?.id)
     }
 
     /// Returns the ids of the servers on which a node wants each item.

@@ -13,7 +13,7 @@ use super::{Fleet, Observation, RunEvent};
 use crate::base::event::Reason;
 use crate::base::time::Time;
 use crate::config::scripts::SCRIPT_FLAGS;
-use crate::config::{ConfigSource, ModelItem, NamedScript, ScriptFileStatus, script_names};
+use crate::config::{ConfigSource, Item, NamedScript, ScriptFileStatus, script_names};
 use crate::interface::ResourceCopy;
 use crate::io::{HookAction, HookCall};
 
@@ -80,7 +80,7 @@ impl Groups {
         self.hooks.clear();
     }
 
-    pub(super) fn copies_of(&self, item: &ModelItem) -> Vec<ResourceCopy> {
+    pub(super) fn copies_of(&self, item: &Item) -> Vec<ResourceCopy> {
         let units = resources_of(item).into_iter().flatten().map(unit_of).enumerate();
         let running = units.filter(|(_, unit)| self.outside.contains(*unit));
         running
@@ -95,7 +95,7 @@ impl Groups {
 }
 
 /// Returns the resources of an item; none if it is no group.
-pub(in crate::sim) fn resources_of(item: &ModelItem) -> Option<&Vec<Value>> {
+pub(in crate::sim) fn resources_of(item: &Item) -> Option<&Vec<Value>> {
     item.own.as_ref()?.get("group")?.as_array()
 }
 

@@ -14,7 +14,7 @@ use super::stops::Stops;
 use crate::base::time::Time;
 use crate::base::voter_set::{DiskId, SetId, VoterSet};
 use crate::catalog::FileLayer;
-use crate::config::Model;
+use crate::config::Config;
 use crate::interface::Alert;
 use crate::lifecycle::WaitReason;
 use crate::node::Node;
@@ -63,7 +63,7 @@ pub struct Machine {
     pub node: Option<Node>,
     pub(in crate::sim) node_since: Time,
     /// The config to which the node's next output refers.
-    pub(super) config: Option<Arc<Model>>,
+    pub(super) config: Option<Arc<Config>>,
     /// The node's last voter set, and whether that was settled.
     pub(super) last_set: Option<(SetId, bool)>,
     /// When its timer is due, by the clock of the world.
@@ -195,7 +195,7 @@ impl Machine {
 
     /// Returns the servers that its node's config names.
     pub fn members(&self) -> BTreeSet<String> {
-        let servers = self.node.iter().flat_map(|node| node.model().servers.iter());
+        let servers = self.node.iter().flat_map(|node| node.config().servers.iter());
         servers.filter(|server| !server.retired).map(|server| server.id.clone()).collect()
     }
 
@@ -205,7 +205,7 @@ impl Machine {
         let Some(node) = &self.node else { return BTreeMap::new() };
         let mut tokens = BTreeMap::new();
         // The versions of a system have items of the same name.
-        for item in node.model().systems.iter().flat_map(|system| system.items.iter()) {
+        for item in node.config().systems.iter().flat_map(|system| system.items.iter()) {
             let token: &mut Option<u64> = tokens.entry(item.name.clone()).or_default();
             *token = node.fencing_token(item.id).max(*token);
         }

@@ -130,7 +130,7 @@ impl Program {
 }
 
 fn owners_by_name(node: &Node) -> BTreeMap<String, String> {
-    let config = node.model();
+    let config = node.config();
     let mut owners = BTreeMap::new();
     for item in config.systems.iter().flat_map(|system| system.items.iter()) {
         if let Some(server) = item_owner(node, item.id, |server| node.view().is_up(server)) {
@@ -200,7 +200,7 @@ impl Fleet {
         while let Some(ProgramSystem { name, kind, items, replaces }) = program.systems.get(program.declared)
         {
             let declaration = Declaration { name, kind: *kind, items, replaces: replaces.as_deref() };
-            let edits = declaration.edits(node.model(), program.scope).expect("all programs are the same");
+            let edits = declaration.edits(node.config(), program.scope).expect("all programs are the same");
             if edits.is_empty() {
                 program.finish_declaration();
                 continue;

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use super::groups::Groups;
 use super::stops::StopBehavior;
 use crate::base::id::{CheckRef, ItemRef};
-use crate::config::{Model, ModelItem};
+use crate::config::{Config, Item};
 use crate::interface::{HostFindings, HostInspection, HostProblem};
 
 /// The faults of the services on a machine. By default, there are none.
@@ -56,7 +56,7 @@ impl Services {
     }
 
     /// Returns the problems of those items whose interface is missing.
-    pub(super) fn inspect(&self, config: &Model, items: impl Iterator<Item = ItemRef>) -> Vec<HostProblem> {
+    pub(super) fn inspect(&self, config: &Config, items: impl Iterator<Item = ItemRef>) -> Vec<HostProblem> {
         let problem = |item| {
             let name = first_used(config.item_at(item), &self.missing_interfaces)?;
             Some(HostProblem { item, reason: format!("no interface {name}"), is_fatal: true })
@@ -64,7 +64,7 @@ impl Services {
         items.filter_map(problem).collect()
     }
 
-    pub(super) fn can_bring_up(&self, item: &ModelItem) -> bool {
+    pub(super) fn can_bring_up(&self, item: &Item) -> bool {
         first_used(item, &self.missing_interfaces).or(first_used(item, &self.broken_interfaces)).is_none()
     }
 
@@ -75,7 +75,7 @@ impl Services {
 }
 
 /// Returns the first of these interfaces that an item uses.
-fn first_used(item: &ModelItem, interfaces: &BTreeSet<&'static str>) -> Option<&'static str> {
+fn first_used(item: &Item, interfaces: &BTreeSet<&'static str>) -> Option<&'static str> {
     let addresses = || item.ip.iter().flat_map(|ip| &ip.parts);
     interfaces.iter().copied().find(|name| addresses().any(|address| address.interface.to_string() == *name))
 }

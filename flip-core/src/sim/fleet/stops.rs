@@ -106,7 +106,7 @@ impl Fleet {
                 *deadline = machine.clock.world(due);
             }
             let is_down = matches!(node.item_state(item), ItemState::Standby | ItemState::Failing);
-            node.model().item_at(item).needs_watchdog && !is_down
+            node.config().item_at(item).needs_watchdog && !is_down
         });
         self.plan_watchdog(at);
     }

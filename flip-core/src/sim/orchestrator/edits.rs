@@ -147,7 +147,7 @@ impl Orchestrator {
     pub(super) fn missing_edit(&self) -> Option<String> {
         let edits: Vec<_> = self.available_edits().collect();
         self.members().find_map(|machine| {
-            let present = item_names(machine.node.as_ref()?.model(), SYSTEM);
+            let present = item_names(machine.node.as_ref()?.config(), SYSTEM);
             edits.iter().find_map(|(item, edit)| match (edit, present.contains(item)) {
                 (ItemEdit::Addition, false) => Some(format!("{} lacks {item}", machine.name)),
                 (ItemEdit::Removal, true) => Some(format!("{} has the removed {item}", machine.name)),

@@ -109,7 +109,7 @@ impl Orchestrator {
     pub(super) fn check_probe(&mut self, at: usize) {
         let machine = &self.fleet.machines[at];
         let (Some(program), Some(node)) = (&machine.program, &machine.node) else { return };
-        let config = node.model();
+        let config = node.config();
 
         let has_share = config.my().systems.iter().any(|system| {
             let members = crate::placement::members(config, *system).len();
@@ -270,7 +270,8 @@ impl Orchestrator {
         for machine in self.members() {
             let node = machine.node.as_ref()?;
             for other in self.members() {
-                let is_up = node.model().servers.with_id(&other.name).is_some_and(|at| node.view().is_up(at));
+                let is_up =
+                    node.config().servers.with_id(&other.name).is_some_and(|at| node.view().is_up(at));
                 if !is_up {
                     return Some(format!("{} does not see {}", machine.name, other.name));
                 }
@@ -402,7 +403,7 @@ impl Orchestrator {
 
     fn has_hold_down(&self) -> bool {
         self.members().filter_map(|machine| machine.node.as_ref()).any(|node| {
-            let servers = Vec::from_iter(0..node.model().servers.len());
+            let servers = Vec::from_iter(0..node.config().servers.len());
             node.parts.hold_down_remaining(&servers).is_some()
         })
     }

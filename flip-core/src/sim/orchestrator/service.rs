@@ -148,7 +148,7 @@ impl Orchestrator {
     /// Checks a verdict that a machine has on a server of its config.
     pub(super) fn check_verdict(&mut self, at: usize, server: usize, generation: u64) {
         let Fleet { machines, now, .. } = &self.fleet;
-        let Some(subject) = machines[at].node.as_ref().and_then(|node| node.model().servers.get(server))
+        let Some(subject) = machines[at].node.as_ref().and_then(|node| node.config().servers.get(server))
         else {
             return;
         };
@@ -173,6 +173,6 @@ impl Orchestrator {
 
 /// Returns whether a machine runs with a config that does not have an item.
 fn lacks(machine: &Machine, item: &str) -> bool {
-    let has_item = |node: &Node| item == LEADER || item_names(node.model(), SYSTEM).contains(item);
+    let has_item = |node: &Node| item == LEADER || item_names(node.config(), SYSTEM).contains(item);
     machine.node.as_ref().is_some_and(|node| !has_item(node))
 }

@@ -25,7 +25,7 @@ pub(super) struct Service {
 impl Service {
     /// Returns the items of a machine's config.
     pub(super) fn all_on(fleet: &Fleet, at: usize) -> Vec<Self> {
-        let systems = fleet.machines[at].node.iter().flat_map(|node| node.model().systems.iter());
+        let systems = fleet.machines[at].node.iter().flat_map(|node| node.config().systems.iter());
         let items = systems.flat_map(|system| system.items.iter()).filter(|item| !item.retired);
         items
             .filter_map(|it| {

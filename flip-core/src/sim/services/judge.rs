@@ -81,7 +81,7 @@ impl ServicesJudge {
                 fleet.fail("stopped", format!("{} starts {item}, which is stopped", fleet.machines[at].name));
             }
             Observation::Event(Event::Unclean { server, item, unclean: true }) => {
-                let config = fleet.machines[at].node.as_ref().map(|node| node.model());
+                let config = fleet.machines[at].node.as_ref().map(|node| node.config());
                 if let Some(config) = config.filter(|config| config.has_item(*item)) {
                     self.flagged_on
                         .entry((*server, config.item_at(*item).name.clone()))
@@ -176,6 +176,6 @@ impl ServicesJudge {
 }
 
 fn has_unfenced_config(fleet: &Fleet) -> bool {
-    let configs = fleet.machines.iter().flat_map(|machine| &machine.node).map(|node| node.model());
+    let configs = fleet.machines.iter().flat_map(|machine| &machine.node).map(|node| node.config());
     configs.flat_map(|config| &config.systems).flat_map(|it| it.items.iter()).any(|it| !it.needs_watchdog)
 }

@@ -150,7 +150,7 @@ impl ServicesRun {
         let starts =
             2 * workers.iter().map(|machine| machine.services.groups.start_time).max().unwrap_or_default();
 
-        let config = self.fleet.machines[0].node.as_ref().expect("it is at rest").model();
+        let config = self.fleet.machines[0].node.as_ref().expect("it is at rest").config();
         let wait = match task {
             Task::PowerCut => {
                 wait_after_renewal(config.lease, config.longest_stop_period()) + Duration::from_secs(1)

@@ -64,7 +64,7 @@ impl Story {
 
     fn report_link(&mut self, at: usize, problem: Option<&str>) {
         let Some(node) = &self.fleet.machines[at].node else { return };
-        let config = node.model();
+        let config = node.config();
         let addresses: Vec<_> =
             config.item_refs().filter(|item| config.item_at(*item).ip.is_some()).collect();
         for item in addresses {

@@ -62,10 +62,7 @@ impl Story {
                 parts.items.fitness.fault_on(&parts.base, &parts.items.table, server, item)
                     == Some(FaultKind::Old)
             };
-            if crate::config::Model::from(&self.config)
-                .item_refs()
-                .any(|item| (0..self.plan.workers).any(|server| is_old(server, item)))
-            {
+            if self.config.item_refs().any(|item| (0..self.plan.workers).any(|server| is_old(server, item))) {
                 continue;
             }
 

@@ -33,7 +33,7 @@ impl Story {
             // A daemon that has started tells the present state.
             Event::QuorumSeen if at < self.plan.workers => {
                 let node = self.fleet.machines[at].node.iter();
-                for item in Vec::from_iter(node.flat_map(|node| node.model().item_refs())) {
+                for item in Vec::from_iter(node.flat_map(|node| node.config().item_refs())) {
                     self.run_notify_program(at, item);
                 }
             }
@@ -45,7 +45,7 @@ impl Story {
         let (Some(node), Some(longest)) = (&self.fleet.machines[at].node, self.plan.notify_time) else {
             return;
         };
-        let spec = node.model().item_at(position);
+        let spec = node.config().item_at(position);
         if spec.notify.is_none() || node.item_state(position) != ItemState::Standby {
             return;
         }

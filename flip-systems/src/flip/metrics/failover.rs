@@ -204,7 +204,7 @@ impl FailoverMetrics {
         self.unconfirmed.insert(name, now);
 
         let former_holder = node.died_with(item)?;
-        let failure = *self.failures.get(&node.model().servers[former_holder].id)?;
+        let failure = *self.failures.get(&node.config().servers[former_holder].id)?;
         if acquiring_since.since(failure.verdict_at) >= FAILOVER_WINDOW {
             return None;
         }

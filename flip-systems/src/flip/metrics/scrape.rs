@@ -5,8 +5,9 @@
 
 use std::sync::atomic::Ordering;
 
+use flip_core::config::Config;
 use flip_core::event::{ItemState, Refusal};
-use flip_core::internal::{HealthGauges, Model};
+use flip_core::internal::HealthGauges;
 use flip_core::node::Gauges;
 use flip_core::status::{ExposureCause, HealthLevel, MemberState};
 use flip_core::{Node, Time};
@@ -86,15 +87,19 @@ impl Metrics {
     }
 
     fn collect_gauges(&self, node: &Node, now: Time) {
-        let HealthGauges { gauges, level, failing_pools } = node.health_gauges(now);
+        let HealthGauges { gauges, exposed, level, failing_pools } = node.health_gauges(now);
         self.collect_members(node, &gauges, now);
-        self.collect_items(node.model(), &gauges);
+        self.collect_items(node.config(), &gauges);
+        for cause in ExposureCause::ALL {
+            let count = exposed.get(&cause).copied().unwrap_or_default();
+            set_labeled_gauge(&self.series.items_exposed, &[("by", cause.name())], count);
+        }
         self.collect_health(node, level, &failing_pools);
         self.collect_config(node);
     }
 
     fn collect_members(&self, node: &Node, gauges: &Gauges, now: Time) {
-        let config = node.model();
+        let config = node.config();
         for (state, name) in MEMBER_STATES {
             let count = gauges.members.iter().filter(|member| **member == state).count();
             set_labeled_gauge(&self.series.members, &[("state", name)], count);
@@ -116,7 +121,7 @@ impl Metrics {
         self.view_divergence.set(node.diverged_for(now).as_secs_f64());
     }
 
-    fn collect_items(&self, config: &Model, gauges: &Gauges) {
+    fn collect_items(&self, config: &Config, gauges: &Gauges) {
         // The config may have changed, so the series of removed servers must go.
         self.series.items.clear();
         for server in 0..gauges.members.len() {
@@ -130,20 +135,13 @@ impl Metrics {
         set_labeled_gauge(&self.series.items_wrong, &[("what", "unheld")], gauges.unheld);
         set_labeled_gauge(&self.series.items_wrong, &[("what", "held_twice")], gauges.held_twice);
         set_labeled_gauge(&self.series.items_wrong, &[("what", "unclean")], gauges.unclean);
-        for cause in ExposureCause::ALL {
-            let count = gauges.exposed.get(&cause).copied().unwrap_or_default();
-            set_labeled_gauge(&self.series.items_exposed, &[("by", cause.name())], count);
-        }
-
-        set_gauge(&self.series.held_leases, gauges.leases);
-        set_gauge(&self.series.draining_connections, gauges.older_connections as usize);
     }
 
     fn collect_health(&self, node: &Node, level: HealthLevel, failing_pools: &[String]) {
         self.series.health_level.set(level.code().into());
 
         self.series.pool_failing.clear();
-        for system in node.model().systems.iter().filter(|system| system.hooks.pool.is_some()) {
+        for system in node.config().systems.iter().filter(|system| system.hooks.pool.is_some()) {
             let is_failing = failing_pools.contains(&system.name);
             set_labeled_gauge(&self.series.pool_failing, &[("system", &system.name)], is_failing.into());
         }

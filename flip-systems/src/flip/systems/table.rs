@@ -295,7 +295,7 @@ impl ServedSystem {
     fn apply_config(self, spec: &Spec, obsolete: &mut Vec<SystemInstance>) -> Self {
         // If the settings of the system that its hooks see differ, no item keeps its instance.
         let has_same_hook_settings = self.spec.is_same_for_hooks(spec);
-        // Most changes leave the beginning of the list as it is, which is then not copied.
+        // Most changes leave the beginning of the list as it is.
         let pairs = self.spec.items.iter().zip(&spec.items);
         let unchanged =
             pairs.take_while(|(old, new)| old.id == new.id && spec.keeps_instance(old, new)).count();
@@ -308,10 +308,7 @@ impl ServedSystem {
         let keeps_empty_instance =
             has_same_hook_settings && spec.items.is_empty() && self.unopened.is_empty();
 
-        let mut items = self.spec.items;
-        items.truncate(unchanged);
-        items.extend_from_slice(&spec.items[unchanged..]);
-        let mut next = Self::of(spec.with_items(items));
+        let mut next = Self::of(spec.clone());
 
         for mut instance in self.instances {
             // A stand-in keeps no item, so that the next config tries again to open an instance.
@@ -344,7 +341,7 @@ impl ServedSystem {
             .skip(unchanged)
             .map(|(position, item)| (item.id, position))
             .collect();
-        let others = self.spec.items[unchanged..].iter().map(|item| {
+        let others = self.spec.items.iter().skip(unchanged).map(|item| {
             let position = positions.get(&item.id).copied();
             position.filter(|position| spec.keeps_instance(item, &spec.items[*position]))
         });

@@ -250,7 +250,7 @@ fn items_keep_their_instance_while_others_are_added_and_removed() {
     let registry = recording_registry(&calls, &drift);
     let before = config(&[("n_up", "n_down"), ("memory_up", "memory_down")]);
     let mut systems = Systems::open_with(&registry, &before).unwrap();
-    let items = |names: &[&str]| names.iter().map(|name| Item::plain("s0", name)).collect::<Vec<_>>();
+    let items = |names: &[&str]| names.iter().map(|name| Item::plain("s0", name)).collect();
     let at = |system, item| ItemRef { system, item };
 
     // An item is added in the middle, and the systems swap places.
@@ -285,7 +285,7 @@ fn items_keep_their_instance_while_others_are_added_and_removed() {
     // One item is removed, and another one changes for its hooks: the latter is served anew.
     let mut last = after.clone();
     last.systems[1].items = items(&["b", "a"]);
-    last.systems[1].items[0].own = Some(serde_json::Map::from_iter([("port".to_owned(), 1.into())]));
+    last.systems[1].items.edit(0).own = Some(serde_json::Map::from_iter([("port".to_owned(), 1.into())]));
     assert!(systems.adopt(&registry, &last).is_empty());
     assert_eq!(calls.take(), ["forget b of 0", "forget x of 2", "2 ends"]);
     on_runtime(async {

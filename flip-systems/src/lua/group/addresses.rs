@@ -68,8 +68,11 @@ impl ServiceSystem {
         let addressed: Vec<_> =
             assigned.system.items.iter().filter(|item| item.ip.is_some()).cloned().collect();
         if assigned.system.hooks.via.is_some() {
-            let via =
-                LuaSystem::for_via(Arc::clone(engine), &assigned.system.with_items(addressed), timeout)?;
+            let via = LuaSystem::for_via(
+                Arc::clone(engine),
+                &assigned.system.with_items(addressed.into_iter().collect()),
+                timeout,
+            )?;
             addresses = Arc::new(ViaSystem { addresses, script: Arc::new(via), leftover_reporter: None });
         }
 

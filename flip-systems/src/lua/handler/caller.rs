@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use flip_core::config::ItemList;
 use flip_core::config::{Interface, Item, System};
 use flip_core::id::ItemId;
 use flip_runtime::os::lock;
@@ -37,7 +38,7 @@ pub(in crate::lua) struct ScriptCaller {
 /// The parts of the config that may change while items are up.
 pub(super) struct CallSettings {
     pub(super) config: Arc<Map<String, Value>>,
-    pub(super) items: Vec<Item>,
+    pub(super) items: ItemList,
     /// The items that this server may not hold.
     pub(super) ineligible: BTreeSet<usize>,
     /// The time limit of `observe` and `preflight`.

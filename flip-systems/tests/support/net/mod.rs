@@ -134,7 +134,7 @@ pub fn config(interface: &str, items: &[&str]) -> Config {
     // Probes would slow down these tests.
     settings.insert("probe".to_owned(), 0.into());
     let default = Interface::of(interface);
-    let item = |i: &&str| Item { ip: IpItem::parse(i, &default).ok(), ..Item::plain("ip", i) };
+    let item = |i: &&str| ip_item(i, IpItem::parse(i, &default).ok());
     let items = items.iter().map(item).collect();
     let server = Server {
         host: None,
@@ -157,7 +157,7 @@ pub fn groups(interface: &str, groups: &[&[&str]]) -> Config {
     let part = |text: &&str| IpItem::parse(text, &default).unwrap().parts.remove(0);
     let item = |texts: &&[&str]| {
         let ip = IpItem { parts: texts.iter().map(part).collect() };
-        Item { ip: Some(ip), ..Item::plain("ip", texts[0]) }
+        ip_item(texts[0], Some(ip))
     };
     config.systems[0].items = groups.iter().map(item).collect();
     config
@@ -279,4 +279,10 @@ pub fn announced(frame: &[u8]) -> Option<IpAddr> {
         }
         _ => None,
     }
+}
+
+fn ip_item(name: &str, ip: Option<IpItem>) -> Item {
+    let mut item = Item::plain("ip", name);
+    item.ip = ip;
+    item
 }

@@ -246,7 +246,7 @@ fn the_schedule_is_the_configs_and_an_items_own() {
         let mut own = config("v0", &[V4, V6]);
         let settings = json!({"announce": {"count": 2, "interval": 50, "again_after": [], "refresh": 0}});
         own.systems[0].config.extend(settings.as_object().unwrap().clone());
-        own.systems[0].items[1].own =
+        own.systems[0].items.edit(1).own =
             Some(json!({"announce": {"count": 3, "interval": 100}}).as_object().unwrap().clone());
         let mut wire = Wire::tap("v1");
         let systems = Systems::open(&own).unwrap();
@@ -277,7 +277,7 @@ fn what_comes_right_after_a_stall_is_announced_at_once() {
         let mut own = config("v0", &[V4, V6]);
         let settings = json!({"announce": {"count": 2, "interval": 300, "again_after": []}});
         own.systems[0].config.extend(settings.as_object().unwrap().clone());
-        own.systems[0].items[1].own =
+        own.systems[0].items.edit(1).own =
             Some(json!({"announce": {"count": 2, "interval": 25_000}}).as_object().unwrap().clone());
         let systems = Systems::open(&own).unwrap();
         alive(&systems, 0).await.unwrap();

@@ -96,7 +96,7 @@ fn a_leftover_that_expires_during_the_start_blocks_no_other_address() {
     in_namespace(|| async {
         let mut config = config("v0", &[V4, V6]);
         Systems::open(&config).unwrap().run(call(0, HookAction::Alive)).await.unwrap();
-        config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = IsolationPolicy::Drop);
+        config.systems[0].items.update_all(|item| item.policy.isolated = IsolationPolicy::Drop);
         let systems = Systems::open(&config).unwrap();
         let has_token = || nft(&["list", "set", "inet", "flip", "live"], "").contains("expires");
         assert!(!has_token(), "the leftover is fenced");

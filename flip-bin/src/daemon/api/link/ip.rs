@@ -435,7 +435,7 @@ mod tests {
     #[test]
     fn checks_are_replaced_as_a_whole_and_only_of_what_was_added_here() {
         let config = config();
-        let [of_file, of_api] = &config.systems[0].items[..] else { panic!("two items") };
+        let [of_file, of_api] = Vec::from_iter(&config.systems[0].items)[..] else { panic!("two items") };
         let checks =
             UpdateChecksRequest::parse(br#"{"healthchecks":[{"type":"TCP","host":"x","port":1}]}"#).unwrap();
         assert_eq!(checks.to_item_change(of_file), None);

@@ -2,22 +2,22 @@
 //! the other parts need not know which.
 
 use super::ActiveVoters;
-use crate::config::Model;
+use crate::config::Config;
 use crate::node::channel::ctx::Ctx;
 
 /// The rule that names the voters, and its consequences for a change of them.
 pub(crate) trait VoterRule {
     /// Returns the servers that are asked for leases.
-    fn granters(&self, config: &Model) -> Vec<usize>;
+    fn granters(&self, config: &Config) -> Vec<usize>;
 
-    fn is_granter(&self, config: &Model, server: usize) -> bool;
+    fn is_granter(&self, config: &Config, server: usize) -> bool;
 
     /// Returns those of the granters whose grants count.
-    fn counted_granters(&self, config: &Model) -> Vec<usize>;
+    fn counted_granters(&self, config: &Config) -> Vec<usize>;
 
     /// Returns the voters of which a lease needs a quorum, and that quorum; none if they are those
     /// of the config.
-    fn lease_quorum(&self, config: &Model) -> Option<(&[usize], usize)>;
+    fn lease_quorum(&self, config: &Config) -> Option<(&[usize], usize)>;
 
     /// Returns whether the voters change by their own agreement, and not with the config.
     fn is_agreed(&self) -> bool;
@@ -25,19 +25,19 @@ pub(crate) trait VoterRule {
 
 /// The rule that ships: the voters are those of the agreed set, and nobody before there is one.
 impl VoterRule for ActiveVoters {
-    fn granters(&self, _: &Model) -> Vec<usize> {
+    fn granters(&self, _: &Config) -> Vec<usize> {
         self.granters.keys().copied().collect()
     }
 
-    fn is_granter(&self, _: &Model, server: usize) -> bool {
+    fn is_granter(&self, _: &Config, server: usize) -> bool {
         self.granters.contains_key(&server)
     }
 
-    fn counted_granters(&self, config: &Model) -> Vec<usize> {
+    fn counted_granters(&self, config: &Config) -> Vec<usize> {
         self.granters(config)
     }
 
-    fn lease_quorum(&self, config: &Model) -> Option<(&[usize], usize)> {
+    fn lease_quorum(&self, config: &Config) -> Option<(&[usize], usize)> {
         // The config's `quorum` may demand more than a majority, but never less. Without a set,
         // that key does not apply.
         let custom_quorum = if self.set().is_some() { config.quorum } else { 0 };
@@ -59,19 +59,19 @@ pub(crate) struct LegacyVoters {
 }
 
 impl VoterRule for LegacyVoters {
-    fn granters(&self, config: &Model) -> Vec<usize> {
+    fn granters(&self, config: &Config) -> Vec<usize> {
         config.voters.iter().chain(&self.pending).copied().collect()
     }
 
-    fn is_granter(&self, config: &Model, server: usize) -> bool {
+    fn is_granter(&self, config: &Config, server: usize) -> bool {
         config.voters.binary_search(&server).is_ok() || self.pending.contains(&server)
     }
 
-    fn counted_granters(&self, config: &Model) -> Vec<usize> {
+    fn counted_granters(&self, config: &Config) -> Vec<usize> {
         config.voters.clone()
     }
 
-    fn lease_quorum(&self, _: &Model) -> Option<(&[usize], usize)> {
+    fn lease_quorum(&self, _: &Config) -> Option<(&[usize], usize)> {
         None
     }
 

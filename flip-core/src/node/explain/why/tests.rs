@@ -109,7 +109,7 @@ fn a_failover_names_the_voters_and_the_move() {
 fn every_reason_against_a_server_is_named() {
     let mut cluster = TestCluster::new("abc", |config| {
         plain(config);
-        config.systems[0].items[0].checks = vec![testing::program_check("/x")];
+        config.systems[0].items.edit(0).checks = vec![testing::program_check("/x")];
     });
     cluster.run(MS(2000));
     cluster.ask(0, Command::Drain { server: "c".into() });
@@ -176,7 +176,7 @@ fn a_lease_that_is_refused_names_who_refuses_and_for_how_long() {
     let mut cluster = TestCluster::new("abc", |config| {
         plain(config);
         config.systems[0].release = ReleaseMechanism::Hook;
-        config.systems[0].items[1].policy.isolated = IsolationPolicy::Drop;
+        config.systems[0].items.edit(1).policy.isolated = IsolationPolicy::Drop;
     });
     // Voters promise nothing for a while after their start.
     cluster.run(MS(100));

@@ -15,7 +15,7 @@ use crate::node::items::Items;
 use crate::node::items::assignment::eligibility::awaits_first_facts;
 use crate::node::items::base::LowerLayers;
 use crate::placement::fitness_report::{FitnessReport, ItemFitness};
-use crate::placement::plan::{ClusterSnapshot, ClusterState, ItemCondition, ServerCondition};
+use crate::placement::plan::{ClusterState, ItemCondition, ServerCondition};
 
 impl Items {
     /// Returns what this node knows of the cluster, as far as placement depends on it.
@@ -27,27 +27,17 @@ impl Items {
     pub(crate) fn cluster_state_for(&self, base: &LowerLayers, items: &[ItemRef], now: Time) -> ClusterState {
         let LowerLayers { cx, members, gossip, .. } = base;
         let mut servers = Vec::new();
-        let mut hold_down_ends = Vec::new();
         for server in 0..cx.config.servers.len() {
-            let hold_down_end = members.hold_down_end(cx, server, now);
-            hold_down_ends.push(hold_down_end);
             servers.push(ServerCondition {
                 live: members.view.is_live(server),
                 drained: gossip.is_drained(cx, server),
                 inactive: gossip.is_inactive(members, server),
                 leaving: gossip.is_departing(cx, members, server),
-                mature: hold_down_end <= now,
+                mature: members.hold_down_end(cx, server, now),
             });
         }
 
-        ClusterState {
-            now,
-            // Unlike the flag above, this field has the time at which each server becomes mature.
-            mature: hold_down_ends,
-            // True if all members run a release whose placement leaves items with their holders.
-            steady: members.uses_steady_placement(cx),
-            present: ClusterSnapshot { servers, items: self.item_conditions(base, items) },
-        }
+        ClusterState { servers, items: self.item_conditions(base, items), now }
     }
 
     fn item_conditions(&self, base: &LowerLayers, selected: &[ItemRef]) -> BTreeMap<ItemId, ItemCondition> {

@@ -24,7 +24,7 @@ use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::catalog::balance::awaits_first_round;
 use crate::config::index_map::IndexMap;
-use crate::config::{Model, SystemKind};
+use crate::config::{Config, SystemKind};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::Items;
 use crate::node::items::assignment::without_quorum::ReachablePlacement;
@@ -65,7 +65,7 @@ pub(crate) struct Assignment {
 
 impl Assignment {
     /// Returns an assignment of all items to no server.
-    pub(super) fn new(config: &Model) -> Self {
+    pub(super) fn new(config: &Config) -> Self {
         Self {
             placement: Homes::of_all(config).map(Placement::nowhere).collect(),
             awaits_homes: config.systems.iter().map(awaits_first_round).collect(),
@@ -76,7 +76,7 @@ impl Assignment {
 
     /// Follows a change of the config. The items stay assigned as they were until placement is
     /// computed again.
-    pub(super) fn reindex(&mut self, to: &IndexMap, config: &Model) {
+    pub(super) fn reindex(&mut self, to: &IndexMap, config: &Config) {
         let Self {
             placement,
             reachable,

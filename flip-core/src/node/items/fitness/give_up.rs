@@ -169,8 +169,8 @@ mod tests {
     /// Returns a cluster a minute after the holder's service has died so that both hooks fail.
     fn with_dead_service(isolated: IsolationPolicy) -> TestCluster {
         let mut cluster = TestCluster::new("abc", |config| {
-            config.systems[0].items[0].checks.clear();
-            config.systems[0].items[0].policy.isolated = isolated;
+            config.systems[0].items.edit(0).checks.clear();
+            config.systems[0].items.edit(0).policy.isolated = isolated;
         });
         cluster.run_until(|cluster| cluster.holders() == [0]);
 

@@ -35,7 +35,7 @@ use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::ItemRef;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::{Time, millis};
-use crate::config::Model;
+use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::assignment::Assignment;
@@ -289,7 +289,7 @@ impl FitnessTracker {
 impl LinkFaults {
     /// Remaps positions after a config change. The fault of a redefined item is forgotten: the
     /// driver checks it again, and reports only faults. Returns whether any was forgotten.
-    pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Model, new: &Model) -> bool {
+    pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) -> bool {
         let Self { faults, systems, broken_redefinitions } = self;
         systems.reindex(to);
         to.map_of_items(broken_redefinitions);
@@ -324,7 +324,7 @@ impl LinkFaults {
     }
 
     /// Returns the items that have a fault.
-    pub(super) fn affected_items(&self, config: &Model) -> impl Iterator<Item = ItemRef> {
+    pub(super) fn affected_items(&self, config: &Config) -> impl Iterator<Item = ItemRef> {
         let single = self.faults.keys().chain(self.broken_redefinitions.keys());
         let of_systems = self.systems.affected().flat_map(|system| {
             (0..config.systems[system].items.len()).map(move |item| ItemRef { system, item })
@@ -369,10 +369,10 @@ impl LinkFaults {
 
 /// Returns whether an item is still in the config, and the driver's reports about it still apply.
 /// Those about a system that this server has left do not.
-pub(crate) fn do_driver_reports_still_apply(at: ItemRef, to: &IndexMap, old: &Model, new: &Model) -> bool {
+pub(crate) fn do_driver_reports_still_apply(at: ItemRef, to: &IndexMap, old: &Config, new: &Config) -> bool {
     let Some(after) = to.item(at) else { return false };
     let system = &new.systems[after.system];
     let is_same_system = old.systems[at.system].is_same_for_hooks(system);
     let has_left = old.takes_part(old.me, at.system) && !new.takes_part(new.me, after.system);
-    is_same_system && !has_left && system.keeps_instance_of_spec(old.item_at(at), new.item_at(after))
+    is_same_system && !has_left && system.keeps_instance(old.item_at(at), new.item_at(after))
 }

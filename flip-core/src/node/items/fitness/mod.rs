@@ -33,7 +33,7 @@ use crate::base::fitness::{FaultKind, Fitness};
 use crate::base::id::ItemRef;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::config::Model;
+use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::node::items::assignment::Assignment;
 use crate::node::items::base::LowerLayers;
@@ -66,7 +66,7 @@ pub(crate) struct FitnessTracker {
 }
 
 impl FitnessTracker {
-    pub(super) fn new(config: &Model, now: Time) -> Self {
+    pub(super) fn new(config: &Config, now: Time) -> Self {
         Self { checks: HealthChecks::new(config, now), ..Self::default() }
     }
 
@@ -76,7 +76,7 @@ impl FitnessTracker {
         &mut self,
         table: &mut ItemTable,
         to: &IndexMap,
-        (old, new): (&Model, &Model),
+        (old, new): (&Config, &Config),
         now: Time,
     ) -> (Vec<Option<usize>>, Vec<usize>) {
         let Self { checks, passes, links, preflights, notify, given_up, probation: _, rollout: _ } = self;

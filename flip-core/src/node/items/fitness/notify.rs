@@ -98,7 +98,7 @@ mod tests {
     fn started(change: fn(&mut Config)) -> TestCluster {
         let mut cluster = TestCluster::fixed_config("abc", |config| {
             let program = Executable { path: "/notify".to_owned(), args: Vec::new() };
-            config.systems[0].items[0].notify = Some(Arc::new(program));
+            config.systems[0].items.edit(0).notify = Some(Arc::new(program));
             config.timing.mature = SECOND;
             config.timing.hook_timeout = 20 * SECOND;
             change(config);
@@ -122,10 +122,10 @@ mod tests {
     fn only_a_failback_waits_for_the_program_and_only_until_its_timeout() {
         let kinds: [fn(&mut Config); 3] = [
             |_| {},
-            |config| config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop,
+            |config| config.systems[0].items.edit(0).policy.isolated = IsolationPolicy::Drop,
             |config| {
                 let first = StartStopCommands { start: "mount".into(), stop: None };
-                config.systems[0].items[0].first = [first].into();
+                config.systems[0].items.edit(0).first = [first].into();
             },
         ];
         for (kind, exits) in kinds.into_iter().flat_map(|kind| [(kind, true), (kind, false)]) {
@@ -152,8 +152,8 @@ mod tests {
     #[test]
     fn a_running_program_is_no_failed_check() {
         let mut cluster = started(|config| {
-            let item = &mut config.systems[0].items[0];
-            item.checks.push(item.checks[0].clone());
+            let item = &mut *config.systems[0].items.edit(0);
+            item.checks.extend_from_within(..1);
             item.policy.when_all_fail = WhenAllFail::Keep;
         });
         cluster.effects.check_answers.fill(CheckAnswer::FirstFails);

@@ -12,7 +12,7 @@ use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::{Time, millis};
-use crate::config::Model;
+use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::node::items::assignment::Assignment;
 use crate::node::items::base::LowerLayers;
@@ -39,7 +39,7 @@ struct PreflightFailure {
 impl PreflightFailures {
     /// Remaps positions after a config change. The failure of a redefined item is forgotten,
     /// because the driver tests the item again. Returns whether any failure was forgotten.
-    pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Model, new: &Model) -> bool {
+    pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) -> bool {
         let count = self.0.len();
         self.0.retain(|at, _| do_driver_reports_still_apply(*at, to, old, new));
 
@@ -161,7 +161,7 @@ mod tests {
     fn clusters() -> [TestCluster; 2] {
         [true, false].map(|has_check| {
             let mut cluster = TestCluster::new("abc", |config| {
-                config.systems[0].items[0].checks.retain(|_| has_check);
+                config.systems[0].items.edit(0).checks.retain(|_| has_check);
             });
             cluster.run(MS(5000));
             assert_eq!(cluster.holders(), [0]);

@@ -11,7 +11,7 @@ use crate::base::event::Event;
 use crate::base::id::ItemRef;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::config::Model;
+use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::interface::SystemFault;
 use crate::node::items::base::LowerLayers;
@@ -112,7 +112,7 @@ impl SystemFaults {
         systems
     }
 
-    fn present_fault(&self, config: &Model, system: usize) -> Option<SystemFault> {
+    fn present_fault(&self, config: &Config, system: usize) -> Option<SystemFault> {
         if !config.takes_part(config.me, system) {
             return None;
         }
@@ -163,7 +163,7 @@ mod tests {
     fn only_a_fault_that_may_recur_is_followed_by_a_hold_down() {
         for may_recur in [false, true] {
             let mut cluster = TestCluster::fixed_config("abc", |config| {
-                config.systems[0].items[0].checks.clear();
+                config.systems[0].items.edit(0).checks.clear();
                 config.timing.mature = MATURE;
             });
             cluster.run(MS(1000));
@@ -174,7 +174,7 @@ mod tests {
             assert_eq!(status.items[0].unusable.as_ref().expect("it says why").why, "no handler");
 
             // A new config does not end it.
-            let config = cluster[0].config().clone();
+            let config = Config::clone(cluster[0].config());
             cluster.adopt(0, config);
             cluster.run(MATURE * 2);
             assert_eq!(cluster.holders(), [1]);

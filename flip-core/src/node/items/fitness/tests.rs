@@ -70,7 +70,7 @@ fn a_dead_service_is_no_standby_for_a_role() {
     };
     let mut cluster = TestCluster::fixed_config("abc", |config| {
         let check = testing::check(CheckKind::Http(http.clone().into()));
-        config.systems[0].items[0].checks = vec![Check { passes_on: Some(PassesOn::One), ..check }];
+        config.systems[0].items.edit(0).checks = vec![Check { passes_on: Some(PassesOn::One), ..check }];
     });
     cluster.effects.check_answers[1..].fill(CheckAnswer::Other);
     cluster.run(MS(8000));
@@ -86,7 +86,7 @@ fn a_dead_service_is_no_standby_for_a_role() {
 #[test]
 fn two_masters_are_a_fault_unless_the_role_only_moves() {
     let mut cluster = TestCluster::new("abc", |config| {
-        config.systems[0].items[0].checks[0].passes_on = Some(PassesOn::One);
+        config.systems[0].items.edit(0).checks[0].passes_on = Some(PassesOn::One);
     });
     cluster.effects.check_answers[1..].fill(CheckAnswer::Sick);
     cluster.run(MS(8000));

@@ -92,7 +92,7 @@ mod tests {
         let mut cluster = TestCluster::new("abc", |config| {
             config.lease = MS(4000);
             config.systems[0].items = testing::items(1);
-            config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
+            config.systems[0].items.edit(0).policy.isolated = IsolationPolicy::Drop;
             config.systems[0].release = ReleaseMechanism::Hook;
         });
         cluster.run(MS(15_000));

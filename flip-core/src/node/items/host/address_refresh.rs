@@ -283,9 +283,9 @@ mod tests {
             config.lease = Duration::from_secs(3);
             config.systems[0].release = ReleaseMechanism::Kernel;
             config.systems[0].items = testing::items(3_000);
-            for item in &mut config.systems[0].items {
+            config.systems[0].items.update_all(|item| {
                 item.policy.isolated = IsolationPolicy::Drop;
-            }
+            });
         });
         cluster.run(Duration::from_secs(10));
         for _ in 0..500 {

@@ -9,7 +9,7 @@
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
-use crate::config::ModelSystem;
+use crate::config::System;
 use crate::interface::Effect;
 use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
@@ -83,7 +83,7 @@ impl Items {
 
     /// Announces all items that are here again.
     pub(crate) fn reannounce_all(&mut self, base: &LowerLayers) {
-        if base.cx.config.systems.iter().all(ModelSystem::is_embedded) {
+        if base.cx.config.systems.iter().all(System::is_embedded) {
             return;
         }
         for at in self.table.not_in_standby.clone() {
@@ -221,7 +221,7 @@ mod tests {
             let mut config = testing::config("ab", "a");
             config.quorum = 1;
             config.systems[0].items = testing::items(items);
-            config.systems[0].items.iter_mut().for_each(|item| item.ip = addresses.clone());
+            config.systems[0].items.update_all(|item| item.ip = addresses.clone());
             config.systems[0].kind = SystemKind::Replicate;
             config.systems[0].release = ReleaseMechanism::Kernel;
             let now = Time::from_millis(1000);

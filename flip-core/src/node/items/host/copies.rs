@@ -28,7 +28,7 @@ use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::config::Model;
+use crate::config::Config;
 use crate::interface::{Effect, ResourceCopy};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::Items;
@@ -208,7 +208,7 @@ impl Items {
     }
 
     /// Follows a new config. The resources of `old` are not new.
-    pub(crate) fn update_probes(&mut self, base: &mut LowerLayers, old: Option<&Model>) {
+    pub(crate) fn update_probes(&mut self, base: &mut LowerLayers, old: Option<&Config>) {
         let cx = &base.cx;
         let mut former = std::mem::take(&mut self.copies.own);
         self.copies
@@ -432,7 +432,7 @@ impl Items {
 }
 
 /// Returns the services for which this server probes.
-fn probed_services(config: &Model) -> impl Iterator<Item = ItemRef> {
+fn probed_services(config: &Config) -> impl Iterator<Item = ItemRef> {
     let systems = config.my().systems.iter().copied().filter(|at| config.systems[*at].probes_before_start());
     let all = systems
         .flat_map(|system| (0..config.systems[system].items.len()).map(move |item| ItemRef { system, item }));
@@ -440,7 +440,7 @@ fn probed_services(config: &Model) -> impl Iterator<Item = ItemRef> {
 }
 
 /// Returns whether an item's system was in the config before, but without this server.
-fn has_joined_system(old: &Model, new: &Model, at: ItemRef) -> bool {
+fn has_joined_system(old: &Config, new: &Config, at: ItemRef) -> bool {
     let before = old.systems.iter().position(|system| system.name == new.systems[at.system].name);
     before.is_some_and(|system| !old.takes_part(old.me, system))
 }

@@ -34,7 +34,7 @@ use crate::base::event::{ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::sorted_map::SortedMap;
 use crate::config::index_map::IndexMap;
-use crate::config::{Model, SystemKind, read_conflict};
+use crate::config::{Config, SystemKind, read_conflict};
 use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
@@ -70,7 +70,7 @@ impl ExternalCopies {
 
     /// After a config change, forgets the items that were removed or whose addresses changed; the
     /// driver rescans those. Returns whether an external copy on this host was forgotten.
-    pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Model, new: &Model) -> bool {
+    pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) -> bool {
         let Self { present, ever_present, maybe_elsewhere, any_known: _ } = self;
         if ever_present.is_empty() && maybe_elsewhere.is_empty() {
             return false;

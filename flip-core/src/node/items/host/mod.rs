@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::config::Model;
+use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::node::items::fitness::link_state::do_driver_reports_still_apply;
 use crate::node::items::host::host_items::ExternalCopies;
@@ -31,7 +31,7 @@ pub(crate) struct HostNetwork {
 impl HostNetwork {
     /// Remaps positions after a config change. Returns whether an external copy on this host was
     /// forgotten.
-    pub(super) fn reindex(&mut self, to: &IndexMap, old: &Model, new: &Model) -> bool {
+    pub(super) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) -> bool {
         let Self { external_copies, own_address_lost_at: _, no_arp_links } = self;
         no_arp_links.retain(|at, _| do_driver_reports_still_apply(*at, to, old, new));
         to.map_of_items(no_arp_links);

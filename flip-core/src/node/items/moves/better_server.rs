@@ -26,7 +26,7 @@ use crate::base::event::{ItemState, Reason};
 use crate::base::fitness::Fitness;
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
-use crate::config::{Check, Interface, ModelItem, SystemKind, WhenAllFail};
+use crate::config::{Check, Interface, Item, SystemKind, WhenAllFail};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::fitness::checks::passes::detection_time;
@@ -132,7 +132,7 @@ fn successor_timeout(base: &LowerLayers, at: ItemRef) -> Duration {
 }
 
 /// Returns whether the addresses of an item may be on more than one link.
-fn may_span_links(item: &ModelItem) -> bool {
+fn may_span_links(item: &Item) -> bool {
     let Some([first, others @ ..]) = item.ip.as_ref().map(|ip| &ip.parts[..]) else { return false };
     others.iter().any(|other| other.interface == Interface::Auto || other.interface != first.interface)
 }

@@ -20,7 +20,7 @@ use crate::base::limits::PER_ITEM_CLEANUP_DELAY;
 use crate::base::scale::pause_for;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::config::{IsolationPolicy, Model, ModelItem, ModelSystem};
+use crate::config::{Config, IsolationPolicy, Item, System};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -57,11 +57,11 @@ impl FormerDefinitions {
     pub(crate) fn on_config(
         &mut self,
         base: &mut LowerLayers,
-        (old, new): (&Model, &Model),
+        (old, new): (&Config, &Config),
         may_files_differ: bool,
     ) {
         let now = base.cx.now;
-        let mut record = |item: &ModelItem, is_removed| {
+        let mut record = |item: &Item, is_removed| {
             let silence_timeout = quarantine_duration(max_requested_lease(old) + item.stop_period());
             let name = item.name.clone();
             let former = FormerItem { name, server: None, is_removed, silence_timeout, seen_at: now };
@@ -86,7 +86,7 @@ impl FormerDefinitions {
             for (held, item) in
                 changes.modified().iter().map(|(from, to)| (&before.items[*from], &after.items[*to]))
             {
-                if !after.are_specs_same_for_hooks(held, item) {
+                if !after.are_items_same_for_hooks(held, item) {
                     record(held, false);
                     changed.push(item.id);
                 }
@@ -96,7 +96,7 @@ impl FormerDefinitions {
             return;
         }
 
-        let is_new = |after: &&ModelSystem| {
+        let is_new = |after: &&System| {
             !old.systems.iter().any(|it| it.name == after.name && it.is_same_for_hooks(after))
         };
         changed.extend(
@@ -140,7 +140,7 @@ impl FormerDefinitions {
     }
 }
 
-fn script_systems(config: &Model) -> impl Iterator<Item = &ModelSystem> {
+fn script_systems(config: &Config) -> impl Iterator<Item = &System> {
     config.systems.iter().filter(|system| system.waits_for_former_items())
 }
 

@@ -21,7 +21,7 @@ use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
 use crate::config::index_map::IndexMap;
-use crate::config::{IsolationPolicy, Model};
+use crate::config::{Config, IsolationPolicy};
 use crate::interface::Effect;
 use crate::io::HookAction;
 use crate::node::channel::ctx::NodeTimer;
@@ -231,7 +231,7 @@ impl Items {
 
     /// Adapts the leases to items that have become "drop" here, or have ceased to be, and to their
     /// fences. `old` is the config before, and `to` maps it to the present one.
-    pub(crate) fn on_isolation_policy(&mut self, base: &mut LowerLayers, old: &Model, to: &IndexMap) {
+    pub(crate) fn on_isolation_policy(&mut self, base: &mut LowerLayers, old: &Config, to: &IndexMap) {
         for (before, at) in to.modified_items() {
             let position = base.cx.item_index.at(at);
             if old.item_at(before).needs_watchdog != base.cx.config.item_at(at).needs_watchdog {
@@ -306,7 +306,7 @@ mod tests {
             config.systems[0].release = ReleaseMechanism::Kernel;
             config.systems[0].orphan = Some(Duration::from_secs(60));
             config.systems[0].items = testing::items(items);
-            config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = isolated);
+            config.systems[0].items.update_all(|item| item.policy.isolated = isolated);
         });
         cluster
             .nodes_mut()
@@ -323,7 +323,7 @@ mod tests {
         let mut cluster = TestCluster::new("abc", |config| {
             config.timing.mature = Duration::from_secs(600);
             config.systems[0].items = testing::items(ITEMS);
-            config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = IsolationPolicy::Drop);
+            config.systems[0].items.update_all(|item| item.policy.isolated = IsolationPolicy::Drop);
         });
         cluster.run(Duration::from_secs(10));
         cluster.cut_off(&[2]);

@@ -24,7 +24,7 @@ use crate::base::event::{ItemState, Reason};
 use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::base::scale::Scale;
 use crate::base::time::Time;
-use crate::config::Model;
+use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::io::HookAction;
 use crate::node::items::base::LowerLayers;
@@ -109,7 +109,7 @@ impl ItemSlot {
 
 impl ItemTable {
     /// Returns the table for a config, with no item here.
-    pub(crate) fn new(config: &Model, scale: Scale, now: Time) -> Self {
+    pub(crate) fn new(config: &Config, scale: Scale, now: Time) -> Self {
         Self {
             items: config
                 .systems
@@ -123,7 +123,7 @@ impl ItemTable {
     }
 
     /// Follows a change of the config. Running hooks continue.
-    pub(crate) fn reindex(&mut self, to: &IndexMap, config: &Model, now: Time) {
+    pub(crate) fn reindex(&mut self, to: &IndexMap, config: &Config, now: Time) {
         let Self {
             items,
             default_item: _,
@@ -209,7 +209,7 @@ impl ItemTable {
     }
 
     /// Returns the items that are not in standby here, with their states and when these began.
-    pub(crate) fn held(&self, config: &Model) -> BTreeMap<ItemId, (ItemState, Time)> {
+    pub(crate) fn held(&self, config: &Config) -> BTreeMap<ItemId, (ItemState, Time)> {
         let items = self.not_in_standby.iter();
         items.map(|at| (config.item_at(*at).id, (self.item(*at).state, self.item(*at).since))).collect()
     }
@@ -282,7 +282,7 @@ impl ItemTable {
 #[cfg(any(test, feature = "sweeps"))]
 impl ItemTable {
     /// Asserts what the fields promise.
-    pub(crate) fn validate(&self, config: &Model) {
+    pub(crate) fn validate(&self, config: &Config) {
         let lengths = config.systems.iter().map(|system| system.items.len());
         assert!(self.items.iter().map(Vec::len).eq(lengths), "each item of the config has a slot");
         assert!(self.unsettled.iter().chain(&self.moving).all(|at| config.has_item(*at)));

@@ -13,7 +13,7 @@
 
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
-use crate::config::{IsolationPolicy, Model, ModelItem};
+use crate::config::{Config, IsolationPolicy, Item};
 use crate::node::channel::ctx::Ctx;
 use crate::node::gossip::Gossip;
 use crate::node::leases::NodeLeases;
@@ -105,7 +105,7 @@ impl NodeLeases {
 
     /// Records which addresses have left the `drop` items of `old`, and forgets what is over.
     /// `wanted` is the new config, without the removed items that are still being released.
-    pub(crate) fn record_vacated_addresses(&mut self, cx: &Ctx, old: &Model, wanted: &Model) {
+    pub(crate) fn record_vacated_addresses(&mut self, cx: &Ctx, old: &Config, wanted: &Config) {
         // `items` and `promised` record under which item this voter has promised each address.
         // `ambiguous` has the addresses that are on several interfaces, which leases leave out.
         let LeasedAddresses { items, promised, ambiguous, vacated } = &mut self.addresses;
@@ -124,6 +124,6 @@ impl NodeLeases {
     }
 }
 
-fn needs_lease(item: &ModelItem) -> bool {
+fn needs_lease(item: &Item) -> bool {
     !item.retired && item.policy.isolated == IsolationPolicy::Drop
 }

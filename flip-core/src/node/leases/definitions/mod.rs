@@ -9,7 +9,7 @@ mod voter;
 use std::collections::BTreeSet;
 
 use crate::base::id::ItemId;
-use crate::config::Model;
+use crate::config::Config;
 use crate::node::channel::ctx::Ctx;
 use crate::node::leases::NodeLeases;
 use crate::rules::lease::definitions::{NamedDefinitions, PromisedDefinitions};
@@ -30,7 +30,7 @@ pub(super) struct Definitions {
 
 impl NodeLeases {
     /// Follows a new config. Returns the items whose definition has begun, changed or ended.
-    pub(crate) fn update_definitions(&mut self, cx: &mut Ctx, old: &Model, new: &Model) -> Vec<ItemId> {
+    pub(crate) fn update_definitions(&mut self, cx: &mut Ctx, old: &Config, new: &Config) -> Vec<ItemId> {
         let changed = cx.definitions.update(Some(old), new);
         if changed.is_empty() {
             return changed;

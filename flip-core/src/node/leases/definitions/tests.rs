@@ -149,13 +149,13 @@ fn an_item_that_is_active_on_one_server_and_unclean_on_another_is_critical() {
 fn the_hash_and_the_stored_form_stay_as_they_are() {
     let cluster = with_unclean_rename();
     let mut history = DefinitionHistory::default();
-    history.update(None, started(files())[0].model());
+    history.update(None, started(files())[0].config());
     let bytes = history.take_unstored().unwrap();
     assert_eq!(bytes.escape_ascii().to_string(), STORED);
 
     let mut restored = DefinitionHistory::restore(&bytes);
-    assert_eq!(restored.update(None, started(files())[1].model()), []);
-    assert!(!restored.update(None, cluster[1].model()).is_empty());
+    assert_eq!(restored.update(None, started(files())[1].config()), []);
+    assert!(!restored.update(None, cluster[1].config()).is_empty());
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::config::{ItemList, ItemProperty, Model};
+use crate::config::{Config, ItemList, ItemProperty};
 use crate::node::items::host::host_items::abbreviated_list;
 
 /// Largest number of names of one kind in a description.
@@ -12,7 +12,7 @@ const MAX_LISTED_NAMES: usize = 4;
 pub const NO_DIFFERENCE: &str = "it has the same servers and items";
 
 /// Describes the difference between two configs for the operator.
-pub(super) fn describe_difference(old: &Model, new: &Model) -> String {
+pub(super) fn describe_difference(old: &Config, new: &Config) -> String {
     let mut parts = Vec::new();
     for (kind, added, removed) in [
         ("server", missing_servers(new, old), missing_servers(old, new)),
@@ -40,18 +40,18 @@ pub(super) fn describe_difference(old: &Model, new: &Model) -> String {
 
 /// Names the addresses that come up anew. A library's shards are left out, because each change of
 /// their homes would cost a pass over them.
-fn describe_redefinitions(old: &Model, new: &Model) -> Vec<String> {
+fn describe_redefinitions(old: &Config, new: &Config) -> Vec<String> {
     let redefined = new.items_with(ItemProperty::Addressed).filter_map(|at| {
         let (system, item) = (&new.systems[at.system], new.item_at(at));
         let former = &old.systems.iter().find(|former| former.name == system.name)?.items;
-        let is_same = system.are_specs_same_for_hooks(&former[former.position_of(item.id)?], item);
+        let is_same = system.are_items_same_for_hooks(&former[former.position_of(item.id)?], item);
         (!is_same).then(|| format!("item {}/{} changed", system.name, item.name))
     });
     redefined.take(MAX_LISTED_NAMES).collect()
 }
 
 /// Describes the host names that resolve to another address.
-fn describe_resolved_changes(old: &Model, new: &Model) -> Vec<String> {
+fn describe_resolved_changes(old: &Config, new: &Config) -> Vec<String> {
     let moved = new.hosts().filter_map(|(server, host)| {
         let after = &new.servers[server];
         let before = &old.servers[old.servers.with_id(&after.id)?];
@@ -63,19 +63,19 @@ fn describe_resolved_changes(old: &Model, new: &Model) -> Vec<String> {
 }
 
 /// Returns the ids of the servers of `config` that `other` does not have.
-fn missing_servers(config: &Model, other: &Model) -> BTreeSet<String> {
+fn missing_servers(config: &Config, other: &Config) -> BTreeSet<String> {
     let positions = config.servers.iter().zip(config.servers.positions_in(&other.servers));
     positions.filter(|(_, position)| position.is_none()).map(|(server, _)| server.id.clone()).collect()
 }
 
 /// Returns the names of the systems of `config` that `other` does not have.
-fn missing_systems(config: &Model, other: &Model) -> BTreeSet<String> {
+fn missing_systems(config: &Config, other: &Config) -> BTreeSet<String> {
     let known: BTreeSet<_> = other.systems.iter().map(|system| &system.name).collect();
     config.systems.iter().map(|system| &system.name).filter(|name| !known.contains(name)).cloned().collect()
 }
 
 /// Returns the items of `config` that `other` does not have, as `system/item`.
-fn missing_items(config: &Model, other: &Model) -> BTreeSet<String> {
+fn missing_items(config: &Config, other: &Config) -> BTreeSet<String> {
     let mut missing = BTreeSet::new();
     for system in &config.systems {
         let known = other.systems.iter().find(|known| known.name == system.name);

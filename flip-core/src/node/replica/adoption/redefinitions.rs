@@ -22,7 +22,7 @@ use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::config::{IsolationPolicy, Model};
+use crate::config::{Config, IsolationPolicy};
 use crate::interface::{HostInspection, HostProblem};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -104,7 +104,7 @@ impl ReplicaManager {
         &mut self,
         base: &mut LowerLayers,
         items: &mut Items,
-        inspected: &Arc<Model>,
+        inspected: &Arc<Config>,
         problems: Vec<HostProblem>,
     ) {
         let redefinitions = &mut self.adoption.redefinitions;

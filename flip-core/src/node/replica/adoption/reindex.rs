@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::Model;
+use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::channel::paths::PATH_REPORT_INTERVAL;
@@ -24,7 +24,7 @@ impl ReplicaManager {
         base: &mut LowerLayers,
         items: &mut Items,
         index_map: &IndexMap,
-        old: &Model,
+        old: &Config,
     ) -> Vec<usize> {
         let config = Arc::clone(&base.cx.config);
         let LowerLayers { cx, members, gossip, leases } = base;

@@ -169,12 +169,14 @@ fn what_is_taken_out_and_put_back_at_once_stays() {
 fn another_order_touches_nothing() {
     let prefer = |config: &mut Config| {
         config.systems.push(System { name: "second".into(), ..config.systems[0].clone() });
-        config.systems[1].items = vec![Item::plain("second", "s"), Item::plain("second", "t")];
+        config.systems[1].items =
+            [Item::plain("second", "s"), Item::plain("second", "t")].into_iter().collect();
         for server in config.servers.iter_mut() {
             server.systems = vec![0, 1];
         }
-        for (at, item) in config.systems.iter_mut().flat_map(|system| &mut system.items).enumerate() {
-            item.prefer = Some(at % 3);
+        let mut homes = (0..3).cycle();
+        for system in &mut config.systems {
+            system.items.update_all(|item| item.prefer = homes.next());
         }
     };
     let mut net = start("abc", &["x", "y", "z"], prefer);
@@ -186,7 +188,7 @@ fn another_order_touches_nothing() {
     for _ in 0..20 {
         let seed = random.random();
         for node in 0..3 {
-            let mut config = net[node].config().clone();
+            let mut config = Config::clone(net[node].config());
             shuffle(&mut config, seed);
             net.adopt(node, config);
             net.run(MS(random.random_range(0..400)));
@@ -214,8 +216,8 @@ fn shuffle(config: &mut Config, seed: u64) {
     config.me = place(&me);
     config.voters = config.voters.iter().map(|voter| moved(*voter)).collect();
     config.voters.sort_unstable();
-    for item in config.systems.iter_mut().flat_map(|system| &mut system.items) {
-        item.prefer = item.prefer.map(moved);
+    for system in &mut config.systems {
+        system.items.update_all(|item| item.prefer = item.prefer.map(moved));
     }
     let mut names: Vec<_> = config.systems.iter().map(|system| system.name.clone()).collect();
     names.sort();
@@ -228,8 +230,8 @@ fn shuffle(config: &mut Config, seed: u64) {
         server.systems.sort_unstable();
     }
     for spec in &mut config.systems {
-        spec.items.sort_by(|a, b| a.name.cmp(&b.name));
-        spec.items.shuffle(&mut random);
+        spec.items.rewrite(|items| items.sort_by(|a, b| a.name.cmp(&b.name)));
+        spec.items.rewrite(|items| items.shuffle(&mut random));
     }
 }
 
@@ -262,7 +264,7 @@ fn a_changed_item_is_released_in_its_old_form_and_acquired_in_the_new() {
     let own = || Some(serde_json::Map::from_iter([("port".to_owned(), 7.into())]));
     let changed = |me| {
         let mut config = config("ab", me, &["x", "y", "z"]);
-        config.systems[0].items[0].own = own();
+        config.systems[0].items.edit(0).own = own();
         config
     };
     net.block_hooks();
@@ -281,7 +283,7 @@ fn a_changed_item_is_released_in_its_old_form_and_acquired_in_the_new() {
     // released.
     let with = |me, items: &[&str]| {
         let mut config = config("ab", me, items);
-        config.systems[0].items[0].own = own();
+        config.systems[0].items.edit(0).own = own();
         config.systems[0].config.insert("dir".into(), "/srv".into());
         config
     };
@@ -332,7 +334,7 @@ fn an_address_with_its_own_mac_outlives_its_daemon_only_briefly() {
             ip.parts[0].mac = mac;
             let system = &mut config.systems[0];
             (system.release, system.orphan) = (ReleaseMechanism::Kernel, Some(60 * SECOND));
-            system.items[0].ip = Some(ip);
+            system.items.edit(0).ip = Some(ip);
             config.lease = MS(1600);
         }
     };
@@ -466,8 +468,8 @@ fn a_drain_and_a_departure_outlive_a_change() {
     net.ran();
     for (node, me) in ['a', 'b', 'c'].into_iter().enumerate() {
         let mut config = config("cba", me, &["x", "y", "z", "w"]);
-        for (item, home) in config.systems[0].items.iter_mut().zip([2, 1, 0, 1]) {
-            item.prefer = Some(home);
+        for (at, home) in [2, 1, 0, 1].into_iter().enumerate() {
+            config.systems[0].items.edit(at).prefer = Some(home);
         }
         net.adopt(node, config);
     }
@@ -491,7 +493,7 @@ fn a_drain_and_a_departure_outlive_a_change() {
 }
 
 fn dropped(config: &mut Config) {
-    config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = IsolationPolicy::Drop);
+    config.systems[0].items.update_all(|item| item.policy.isolated = IsolationPolicy::Drop);
 }
 
 /// R9: after a change of the voters, no server gets a new lease for a while, and every holder keeps
@@ -505,7 +507,7 @@ fn with_other_voters_leases_continue_and_new_ones_wait() {
     let with = |me| {
         let mut config = config("abcd", me, &["x", "y", "z"]);
         dropped(&mut config);
-        config.systems[0].items[2].prefer = Some(2);
+        config.systems[0].items.edit(2).prefer = Some(2);
         config
     };
     for (node, me) in ['a', 'b', 'c'].into_iter().enumerate() {
@@ -535,7 +537,7 @@ fn no_leased_item_is_released_while_other_voters_grant_nothing() {
     for (node, me) in [(0, 'a'), (2, 'c')] {
         let mut config = config("ac", me, &["x", "y"]);
         dropped(&mut config);
-        config.systems[0].items[0].prefer = Some(1);
+        config.systems[0].items.edit(0).prefer = Some(1);
         net.adopt(node, config);
         net.run(MS(300));
     }
@@ -579,7 +581,7 @@ fn after_two_had_an_item_the_script_of_the_one_that_keeps_it_runs_again() {
     let ran = |alive: &str| {
         let mut net = start("ab", &["x"], |config| {
             config.systems[0].alive = alive.to_owned();
-            config.systems[0].items[0].policy.isolated = IsolationPolicy::Take;
+            config.systems[0].items.edit(0).policy.isolated = IsolationPolicy::Take;
         });
         net.run(SECOND);
         net.ran();
@@ -660,7 +662,7 @@ fn another_isolation_policy_moves_nothing() {
         let with = |me, isolated| {
             let mut config = config("abc", me, &["x", "y"]);
             config.systems[0].release = release;
-            config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = isolated);
+            config.systems[0].items.update_all(|item| item.policy.isolated = isolated);
             config
         };
         let mut net = start("abc", &["x", "y"], |config| config.systems[0].release = release);
@@ -731,15 +733,16 @@ fn what_becomes_drop_where_nobody_grants_a_lease_goes() {
 fn unchanged_checks_continue_and_new_ones_start() {
     let check = |name: &str| -> Check { testing::check(CheckKind::Lua { script: name.into() }) };
     let mut net = start("ab", &["x", "y"], |config| {
-        config.systems[0].items[0].checks = vec![check("one")];
+        config.systems[0].items.edit(0).checks = vec![check("one")];
     });
     net.effects.check_answers.fill(CheckAnswer::Never);
     net.run(SECOND);
     let probes = |net: &TestCluster| -> Vec<_> { net[0].status(net.now).items };
     for (node, me) in ['a', 'b'].into_iter().enumerate() {
         let mut config = config("ab", me, &["y", "x"]);
-        config.systems[0].items[1].checks = vec![check("two"), check("one")];
-        config.systems[0].items.iter_mut().zip([1, 0]).for_each(|(item, home)| item.prefer = Some(home));
+        config.systems[0].items.edit(1).checks = vec![check("two"), check("one")];
+        config.systems[0].items.edit(0).prefer = Some(1);
+        config.systems[0].items.edit(1).prefer = Some(0);
         net.adopt(node, config);
     }
     let items = probes(&net);
@@ -767,7 +770,14 @@ fn a_system_comes_and_goes() {
         let mut config = config("ab", me, &["x"]);
         if second {
             let items = vec![Item::plain("second", "s"), Item::plain("second", "t")];
-            config.systems.insert(0, System { name: "second".into(), items, ..config.systems[0].clone() });
+            config.systems.insert(
+                0,
+                System {
+                    name: "second".into(),
+                    items: items.into_iter().collect(),
+                    ..config.systems[0].clone()
+                },
+            );
             config.servers.iter_mut().for_each(|server| server.systems = vec![0, 1]);
         }
         config

@@ -10,7 +10,7 @@
 
 use super::AgreedVoters;
 use crate::catalog::Catalog;
-use crate::config::{EMBEDDED, Model, Server};
+use crate::config::{Config, EMBEDDED, Server};
 use crate::node::replica::ReplicaManager;
 use crate::rules::voters::goal::VoterGoal;
 use crate::rules::voters::spread::FailureDomain;
@@ -70,7 +70,7 @@ impl ReplicaManager {
 /// The facts from which the role of each server follows.
 struct RoleRules<'a> {
     catalog: &'a Catalog,
-    config: &'a Model,
+    config: &'a Config,
     founding: u64,
     /// True if the config file has the key `voters`.
     file_lists_voters: bool,
@@ -122,7 +122,7 @@ impl RoleRules<'_> {
 }
 
 /// Makes the present voters the spares, or all servers if the config has none of those voters.
-fn add_fallback_spares(goal: &mut VoterGoal, config: &Model, agreed: Option<&AgreedVoters>) {
+fn add_fallback_spares(goal: &mut VoterGoal, config: &Config, agreed: Option<&AgreedVoters>) {
     let voters = agreed.iter().flat_map(|agreed| &agreed.voters);
     let present_voters: Vec<_> = voters.filter_map(|voter| config.servers.with_hash(*voter)).collect();
     for (position, server) in config.servers.iter().enumerate() {

@@ -16,7 +16,7 @@ use super::{EditResults, StagedFile};
 use crate::catalog::balance::is_balanced_in_rounds;
 use crate::catalog::homes::{self, Receivers};
 use crate::catalog::{CatalogKey, CatalogTransaction, ComposedConfig, EntryWarning, describe_differences};
-use crate::config::{Model, ModelSystem};
+use crate::config::{Config, System};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::admit::{AcceptedChange, Admission, TentativeChange};
 use crate::node::replica::{AnswerAfter, EditRequest, EditWaiter, Replica, RequestedChange, voter_edits};
@@ -25,7 +25,7 @@ use crate::node::replica::{AnswerAfter, EditRequest, EditWaiter, Replica, Reques
 pub(super) struct BatchDraft<'a> {
     pub(super) changes: &'a mut CatalogTransaction,
     /// The config before the batch.
-    pub(super) running: &'a Model,
+    pub(super) running: &'a Config,
     pub(super) staged: StagedFile,
     /// The config after the accepted requests; none if there are none.
     pub(super) composed: Option<ComposedConfig>,
@@ -157,7 +157,7 @@ impl Replica {
         }
     }
 
-    fn is_clean(&self, running: &Model, accepted: &AcceptedChange) -> bool {
+    fn is_clean(&self, running: &Config, accepted: &AcceptedChange) -> bool {
         // Until the cluster has its first voter set, even a request that changes no voter may have
         // to wait for that set.
         !self.agreement.awaits_first_voter_set
@@ -272,12 +272,12 @@ impl Replica {
     fn store_new_homes(
         &mut self,
         changes: &mut CatalogTransaction,
-        running: &Model,
+        running: &Config,
         composed: &mut ComposedConfig,
     ) {
         // New members get their share of the items with this edit, except in the systems of
         // programs that embed flip, where the balancer gives it to them later.
-        let receivers = |system: &ModelSystem| {
+        let receivers = |system: &System| {
             if self.has_balancer && is_balanced_in_rounds(system) {
                 Receivers::Nobody
             } else {

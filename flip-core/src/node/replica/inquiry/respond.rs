@@ -12,7 +12,7 @@ use crate::base::event::ItemState;
 use crate::base::id::{ItemId, ItemRef, ServerHash};
 use crate::catalog::{CatalogTransaction, ComposedConfig, FileLayer};
 use crate::config::scripts::ScriptRules;
-use crate::config::{CheckKind, Model};
+use crate::config::{CheckKind, Config};
 use crate::interface::{HostFindings, HostInspection, HostProblem};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -29,7 +29,7 @@ const MAX_REASON_CHARS: usize = 300;
 pub(in crate::node::replica) struct PendingAnswer {
     asker: ServerHash,
     id: u64,
-    config: Arc<Model>,
+    config: Arc<Config>,
     /// The items that the driver looks at.
     inspected: Vec<ItemRef>,
     trial: Trial,
@@ -39,7 +39,7 @@ pub(in crate::node::replica) struct PendingAnswer {
 
 /// A precheck, with the config that this server would get.
 pub(in crate::node::replica) struct ProposedConfig<'a> {
-    pub(in crate::node::replica) config: Arc<Model>,
+    pub(in crate::node::replica) config: Arc<Config>,
     pub(in crate::node::replica) items: &'a [u64],
     pub(in crate::node::replica) scripts: Option<Arc<dyn ScriptRules>>,
 }
@@ -182,7 +182,7 @@ impl ReplicaManager {
 
     /// Returns whether an item is active here, and a proposed config gives it no new definition.
     /// Whatever this host lacks then, the change is not to blame.
-    fn holds_unchanged(&self, base: &LowerLayers, items: &Items, proposed: &Model, at: ItemRef) -> bool {
+    fn holds_unchanged(&self, base: &LowerLayers, items: &Items, proposed: &Config, at: ItemRef) -> bool {
         let Some(here) = base.cx.find_item(proposed.item_at(at).id) else { return false };
         // Retired items come last, so the others have the same position in both configs.
         let configs = [&base.cx.config, &self.adoption.wanted];
@@ -191,7 +191,7 @@ impl ReplicaManager {
     }
 
     /// Returns why this server could not take an item, as far as it knows without the driver.
-    fn known_obstacle(&self, base: &LowerLayers, config: &Model, at: ItemRef) -> Option<String> {
+    fn known_obstacle(&self, base: &LowerLayers, config: &Config, at: ItemRef) -> Option<String> {
         let LowerLayers { cx, members, gossip, .. } = base;
         if members.leaving.is_some() || gossip.is_inactive(members, cx.config.me) {
             return Some("it is stopping or inactive".into());
@@ -250,7 +250,7 @@ impl ReplicaManager {
 
 impl Replica {
     /// Returns the config that this server would get by a change. The catalog stays as it is.
-    fn compose_proposal(&mut self, change: ProposedChange) -> Result<Arc<Model>, String> {
+    fn compose_proposal(&mut self, change: ProposedChange) -> Result<Arc<Config>, String> {
         let file = match change.file {
             Some((version, text)) => FileLayer::from_text(version, &text).ok_or("the file is unreadable")?,
             None => self.catalog.file().clone(),
@@ -300,9 +300,9 @@ impl Answer {
 }
 
 /// Returns whether an item has the same hooks and checks in two configs.
-fn is_same(old: &Model, old_at: ItemRef, new: &Model, new_at: ItemRef) -> bool {
+fn is_same(old: &Config, old_at: ItemRef, new: &Config, new_at: ItemRef) -> bool {
     let system = &new.systems[new_at.system];
     old.systems[old_at.system].is_same_for_hooks(system)
-        && system.are_specs_same_for_hooks(old.item_at(old_at), new.item_at(new_at))
+        && system.are_items_same_for_hooks(old.item_at(old_at), new.item_at(new_at))
         && old.item_checks(old_at).eq(new.item_checks(new_at))
 }

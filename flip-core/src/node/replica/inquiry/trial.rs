@@ -16,7 +16,7 @@ use crate::base::limits::MAX_CONCURRENT_CHECKS;
 use crate::base::sorted_map::SortedMap;
 use crate::config::checks::PassesOn;
 use crate::config::privileges::PrivilegePlan;
-use crate::config::{Check, CheckKind, Model};
+use crate::config::{Check, CheckKind, Config};
 use crate::interface::HostProblem;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -47,7 +47,7 @@ impl Trial {
     pub(super) fn plan(
         base: &LowerLayers,
         items: &Items,
-        proposed: &Model,
+        proposed: &Config,
         inspected: &[ItemRef],
         retained: Option<&PrivilegePlan>,
     ) -> Self {
@@ -122,7 +122,7 @@ impl Trial {
     /// this server cannot vouch.
     pub(super) fn evaluate(
         self,
-        proposed: &Model,
+        proposed: &Config,
         failed: &BTreeMap<CheckRef, String>,
     ) -> (Vec<HostProblem>, BTreeSet<ItemRef>) {
         let (mut problems, mut unconfirmed) = (Vec::new(), self.left_to_holder);
@@ -149,7 +149,7 @@ impl Trial {
 /// Returns the checks of a proposed item that neither it nor its system has now.
 fn new_checks<'c>(
     base: &'c LowerLayers,
-    proposed: &'c Model,
+    proposed: &'c Config,
     at: ItemRef,
 ) -> impl Iterator<Item = (CheckRef, &'c Check)> {
     let (system, item) = (&proposed.systems[at.system], proposed.item_at(at));

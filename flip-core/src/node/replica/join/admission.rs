@@ -24,7 +24,7 @@ use crate::base::event::{Event, JOIN_ACTION};
 use crate::base::limits;
 use crate::base::time::Time;
 use crate::catalog::{self, CatalogKey, Edit, VOTES};
-use crate::config::{Model, Server};
+use crate::config::{Config, Server};
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
 use crate::node::membership::AddressState;
@@ -190,7 +190,7 @@ impl ReplicaManager {
         let mut edits = Vec::new();
         if !settings.contains_key(VOTES) {
             let file_lists_voters = self.replica.catalog.file_lists_voters();
-            let Model { servers, voters, .. } = &*base.cx.config;
+            let Config { servers, voters, .. } = &*base.cx.config;
             let replaces_voter =
                 replaced.is_some_and(|old| voters.iter().any(|at| servers[*at].id == old.id));
             let inherits_vote =

@@ -16,7 +16,7 @@ use serde_json::Map;
 use super::PROPOSAL_RETRY_INTERVAL;
 use crate::base::{limits, quorum};
 use crate::catalog::{Edit, VOTES};
-use crate::config::ModelSystem;
+use crate::config::System;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange};
 use crate::rules::lease::{max_requested_lease, quarantine_duration};
@@ -104,8 +104,6 @@ impl ReplicaManager {
         let grants_at = members.view.get(server).since
             + quarantine_duration(max_requested_lease(&cx.config))
             + LEASE_GRANT_MARGIN;
-        !is_needed_for_majority
-            || cx.now >= grants_at
-            || !cx.config.systems.iter().any(ModelSystem::has_leases)
+        !is_needed_for_majority || cx.now >= grants_at || !cx.config.systems.iter().any(System::has_leases)
     }
 }

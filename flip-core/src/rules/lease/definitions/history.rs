@@ -8,7 +8,7 @@ use bincode::{Decode, Encode};
 use crate::base::codec;
 use crate::base::id::ItemId;
 use crate::base::sorted_map::SortedMap;
-use crate::config::{Model, ModelItem, ModelSystem};
+use crate::config::{Config, Item, System};
 
 /// The first line of the stored form.
 const MAGIC: &[u8] = b"flip definitions 1\n";
@@ -70,7 +70,7 @@ impl DefinitionHistory {
 
     /// Follows a new config, and returns the items whose definition has begun, changed or ended.
     /// `old` is the config of the last call, if there was one in this process.
-    pub(crate) fn update(&mut self, old: Option<&Model>, new: &Model) -> Vec<ItemId> {
+    pub(crate) fn update(&mut self, old: Option<&Config>, new: &Config) -> Vec<ItemId> {
         let mut wanted = SortedMap::new();
         match old {
             Some(old) => collect_changes(old, new, &mut wanted),
@@ -203,8 +203,8 @@ type Wanted<'a> = SortedMap<ItemId, Option<(u64, &'a str)>>;
 
 /// Adds the items whose definition may differ between two configs. Most new configs only move a
 /// home, and then cost no hash for each item.
-fn collect_changes<'a>(old: &Model, new: &'a Model, wanted: &mut Wanted<'a>) {
-    let is_alike = |a: &ModelSystem, b: &ModelSystem| {
+fn collect_changes<'a>(old: &Config, new: &'a Config, wanted: &mut Wanted<'a>) {
+    let is_alike = |a: &System, b: &System| {
         (&a.name, &a.alive, &a.down, a.hooks.shared_settings_hash)
             == (&b.name, &b.alive, &b.down, b.hooks.shared_settings_hash)
     };
@@ -227,10 +227,10 @@ fn collect_changes<'a>(old: &Model, new: &'a Model, wanted: &mut Wanted<'a>) {
     }
 }
 
-fn systems_with_definitions(config: &Model) -> impl Iterator<Item = &ModelSystem> {
+fn systems_with_definitions(config: &Config) -> impl Iterator<Item = &System> {
     config.systems.iter().filter(|system| system.waits_for_former_items() && system.has_leases())
 }
 
-fn entry<'a>(system: &ModelSystem, item: &'a ModelItem) -> (ItemId, Option<(u64, &'a str)>) {
+fn entry<'a>(system: &System, item: &'a Item) -> (ItemId, Option<(u64, &'a str)>) {
     (item.id, system.definition_of(item).map(|hash| (hash, item.name.as_str())))
 }

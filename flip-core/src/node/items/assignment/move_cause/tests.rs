@@ -45,7 +45,7 @@ fn a_move_has_the_same_cause_on_every_server() {
 
     for isolated in [IsolationPolicy::Keep, IsolationPolicy::Drop] {
         for (disrupt, cause) in disruptions {
-            let mut cluster = started(|config| config.systems[0].items[0].policy.isolated = isolated);
+            let mut cluster = started(|config| config.systems[0].items.edit(0).policy.isolated = isolated);
             disrupt(&mut cluster);
             cluster.run(MS(10_000));
 

@@ -57,7 +57,7 @@ fn a_change_of_the_item_ends_its_ban() {
     let mut cluster = failed_at_home();
     for at in 0..3 {
         let mut config = Config::clone(cluster[at].config());
-        config.systems[0].items[0].own = Some(Map::from_iter([("port".to_owned(), json!(81))]));
+        config.systems[0].items.edit(0).own = Some(Map::from_iter([("port".to_owned(), json!(81))]));
         cluster.adopt(at, config);
     }
     cluster.run_until(|cluster| cluster.holders() == [0]);

@@ -15,7 +15,7 @@ use crate::testing;
 use crate::testing::cluster::{CheckAnswer, ITEM, MS, TestCluster};
 
 fn keep(config: &mut Config) {
-    config.systems[0].items[0].policy.when_all_fail = WhenAllFail::Keep;
+    config.systems[0].items.edit(0).policy.when_all_fail = WhenAllFail::Keep;
 }
 
 fn started(change: impl Fn(&mut Config)) -> TestCluster {
@@ -57,7 +57,7 @@ fn a_drained_server_is_the_last_resort_if_the_config_says_so() {
     {
         let mut cluster = started(|config| {
             config.rules.drained_as_last_resort = is_last_resort;
-            config.systems[0].items[0].policy.isolated = isolated;
+            config.systems[0].items.edit(0).policy.isolated = isolated;
         });
         drain(&mut cluster, "a");
         assert_ne!(cluster.holders(), [0]);
@@ -82,8 +82,8 @@ fn a_check_that_fails_everywhere_does_not_switch_off_the_others() {
     for isolated in [IsolationPolicy::Keep, IsolationPolicy::Drop] {
         let mut cluster = started(|config| {
             keep(config);
-            let item = &mut config.systems[0].items[0];
-            item.checks.push(item.checks[0].clone());
+            let item = &mut *config.systems[0].items.edit(0);
+            item.checks.extend_from_within(..1);
             item.policy.isolated = isolated;
         });
         cluster.effects.check_answers.fill(CheckAnswer::FirstFails);
@@ -115,7 +115,8 @@ fn a_sick_last_resort_is_no_standby_and_a_role_needs_a_quorum() {
         status.summary
     );
 
-    let mut cluster = started(|config| config.systems[0].items[0].checks[0].passes_on = Some(PassesOn::One));
+    let mut cluster =
+        started(|config| config.systems[0].items.edit(0).checks[0].passes_on = Some(PassesOn::One));
     cluster.effects.check_answers[1..].fill(CheckAnswer::Other);
     cluster.run(MS(6000));
     let status = cluster[0].status(cluster.now);
@@ -131,7 +132,8 @@ fn a_sick_last_resort_is_no_standby_and_a_role_needs_a_quorum() {
 
 #[test]
 fn a_server_without_the_role_is_no_standby_while_it_reports_a_problem() {
-    let mut cluster = started(|config| config.systems[0].items[0].checks[0].passes_on = Some(PassesOn::One));
+    let mut cluster =
+        started(|config| config.systems[0].items.edit(0).checks[0].passes_on = Some(PassesOn::One));
     cluster.effects.check_answers[1..].fill(CheckAnswer::Other);
     let problem = json!({ &cluster[0].config().systems[0].name: "eth0 has no carrier" }).to_string();
     let mut is_healthy_after = |server, value| {
@@ -171,7 +173,7 @@ fn a_check_without_a_result_ranks_its_server_lower_but_releases_nothing() {
         let mut cluster = at_home(TestCluster::fixed_config("abc", change));
         cluster.events.clear();
         cluster.effects.check_answers.fill(CheckAnswer::Full);
-        adopt(&mut cluster, |config| config.systems[0].items[0].checks[0].fall = 2);
+        adopt(&mut cluster, |config| config.systems[0].items.edit(0).checks[0].fall = 2);
         cluster.run(MS(20_000));
         assert_eq!(moves(&cluster), []);
         let status = cluster[2].status(cluster.now);
@@ -193,7 +195,9 @@ fn beside_a_check_without_a_result_the_others_and_the_link_decide() {
     for is_link in [false, true] {
         let mut cluster = at_home(TestCluster::fixed_config("ab", keep));
         cluster.effects.check_answers.fill(CheckAnswer::OnlyFirstRuns(true));
-        adopt(&mut cluster, |config| config.systems[0].items[0].checks.push(testing::program_check("/y")));
+        adopt(&mut cluster, |config| {
+            config.systems[0].items.edit(0).checks.push(testing::program_check("/y"))
+        });
         cluster.run(MS(8000));
         assert_eq!(cluster.holders(), [0]);
 
@@ -209,7 +213,8 @@ fn beside_a_check_without_a_result_the_others_and_the_link_decide() {
 
 #[test]
 fn a_role_does_not_outlast_a_restart_of_its_service_behind_a_refused_login() {
-    let mut cluster = started(|config| config.systems[0].items[0].checks[0].passes_on = Some(PassesOn::One));
+    let mut cluster =
+        started(|config| config.systems[0].items.edit(0).checks[0].passes_on = Some(PassesOn::One));
     cluster.effects.check_answers = vec![CheckAnswer::Well, CheckAnswer::Other, CheckAnswer::Other];
     cluster.run(MS(6000));
 
@@ -252,7 +257,7 @@ fn an_overloaded_server_takes_the_item_back_from_one_that_fails_another_check() 
     for (later, is_back) in [(CheckAnswer::FirstFails, true), (CheckAnswer::OnlyFirstAnswers, false)] {
         let mut cluster = started(|config| {
             keep(config);
-            let checks = &mut config.systems[0].items[0].checks;
+            let checks = &mut config.systems[0].items.edit(0).checks;
             checks.push(checks[0].clone());
         });
         time_out_until_moved(&mut cluster, CheckAnswer::OnlyFirstAnswers, later);
@@ -264,7 +269,7 @@ fn an_overloaded_server_takes_the_item_back_from_one_that_fails_another_check() 
 fn a_ping_that_times_out_is_no_overload() {
     let mut cluster = started(|config| {
         keep(config);
-        config.systems[0].items[0].checks[0].kind = CheckKind::Ping { ip: [192, 0, 2, 1].into() };
+        config.systems[0].items.edit(0).checks[0].kind = CheckKind::Ping { ip: [192, 0, 2, 1].into() };
     });
     time_out_until_moved(&mut cluster, CheckAnswer::Never, CheckAnswer::Never);
     assert_eq!(cluster.holders(), [0]);
@@ -273,7 +278,7 @@ fn a_ping_that_times_out_is_no_overload() {
 #[test]
 fn only_the_holder_runs_a_check_that_passes_on_the_holder() {
     let mut cluster = started(|config| {
-        let mut checks = std::mem::take(&mut config.systems[0].items[0].checks);
+        let mut checks = std::mem::take(&mut config.systems[0].items.edit(0).checks);
         checks[0].passes_on = Some(PassesOn::Holder);
         config.systems[0].checks = checks;
     });
@@ -330,8 +335,9 @@ fn a_job_that_fails_at_each_start_moves_but_an_address_does_not() {
 #[test]
 fn a_planned_move_stops_first_before_it_starts_elsewhere() {
     let mut cluster = at_home(TestCluster::fixed_config("abc", |config| {
-        config.systems[0].items[0].first = [StartStopCommands { start: "mount".into(), stop: None }].into();
-        config.systems[0].items[0].checks.clear();
+        config.systems[0].items.edit(0).first =
+            [StartStopCommands { start: "mount".into(), stop: None }].into();
+        config.systems[0].items.edit(0).checks.clear();
     }));
     cluster.events.clear();
     drain(&mut cluster, "a");
@@ -340,14 +346,14 @@ fn a_planned_move_stops_first_before_it_starts_elsewhere() {
 
 #[test]
 fn a_hold_down_evicts_no_item_that_is_to_stay() {
-    let cluster = started(|config| config.systems[0].items[0].policy.failback = Failback::Never);
+    let cluster = started(|config| config.systems[0].items.edit(0).policy.failback = Failback::Never);
     let mut state = cluster[0].parts.items.cluster_state(&cluster[0].parts.base, cluster.now);
     let mut config = Config::clone(cluster[0].config());
-    config.systems[0].items[0].stay = Some(1);
-    let place = |state: &ClusterState| plan::place(&config, state.clone());
-    state.mature[1] = cluster.now + MS(60_000);
+    config.systems[0].items.edit(0).stay = Some(1);
+    let place = |state: &ClusterState| plan::place_all(&config, state);
+    state.servers[1].mature = cluster.now + MS(60_000);
     assert_eq!(place(&state)[0][0], [0]);
-    let known = state.present.items.entry(config.systems[0].items[0].id).or_default();
+    let known = state.items.entry(config.systems[0].items[0].id).or_default();
     (known.holds, known.unfit) = ([1].into(), [].into());
     assert_eq!(place(&state)[0][0], [1]);
 }

@@ -42,7 +42,7 @@ use crate::base::time::{Time, millis};
 use crate::config::ItemProperty;
 use crate::config::checks::PassesOn;
 use crate::config::index_map::IndexMap;
-use crate::config::{Check, ItemMode, Model, ModelSystem, WhenAllFail};
+use crate::config::{Check, Config, ItemMode, System, WhenAllFail};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -75,7 +75,7 @@ pub(crate) struct HealthChecks {
 
 impl HealthChecks {
     /// Returns the checks of a config, none of which has run.
-    pub(crate) fn new(config: &Model, now: Time) -> Self {
+    pub(crate) fn new(config: &Config, now: Time) -> Self {
         let mut health = Self { next_id: 1, ..Self::default() };
         for (system, spec) in config.systems.iter().enumerate() {
             let of_system = health.add_checks(config, system, None, now);
@@ -95,7 +95,7 @@ impl HealthChecks {
 
     /// Adds the checks of an item, or of the whole system, if this server takes part in the system.
     /// Returns their positions in `trackers`.
-    fn add_checks(&mut self, config: &Model, system: usize, item: Option<usize>, now: Time) -> Range<usize> {
+    fn add_checks(&mut self, config: &Config, system: usize, item: Option<usize>, now: Time) -> Range<usize> {
         let spec = &config.systems[system];
         let checks = item.map_or(&spec.checks, |item| &spec.items[item].checks);
         self.has_checks |= !checks.is_empty();
@@ -115,7 +115,7 @@ impl HealthChecks {
     pub(crate) fn reindex(
         &mut self,
         to: &IndexMap,
-        config: &Model,
+        config: &Config,
         now: Time,
     ) -> (Vec<Option<usize>>, Vec<usize>) {
         let Self {
@@ -265,7 +265,7 @@ impl FlapCount {
 }
 
 impl CheckTracker {
-    fn new(system: &ModelSystem, at: CheckRef, spec: &Check, now: Time) -> Self {
+    fn new(system: &System, at: CheckRef, spec: &Check, now: Time) -> Self {
         Self {
             at,
             spec: spec.clone(),
@@ -331,7 +331,7 @@ impl CheckTracker {
 /// check's own item if a script or `first` starts its service on the holder, or else the
 /// item whose address the check connects to. `item` is none for a check of the whole system. Only
 /// the holder runs such a check, and the other servers count as fit.
-pub(crate) fn required_item(system: &ModelSystem, item: Option<usize>, check: &Check) -> Option<usize> {
+pub(crate) fn required_item(system: &System, item: Option<usize>, check: &Check) -> Option<usize> {
     if item.is_some_and(|item| system.checks_only_on_holder(&system.items[item])) {
         return item;
     }

@@ -19,7 +19,7 @@ use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::config::checks::PassesOn;
 use crate::config::index_map::IndexMap;
-use crate::config::{Check, Model};
+use crate::config::{Check, Config};
 use crate::node::items::base::LowerLayers;
 use crate::node::items::fitness::FitnessTracker;
 use crate::node::items::fitness::checks::required_item;
@@ -67,7 +67,7 @@ impl PassPattern {
 
 impl PassHistory {
     /// Remaps positions after a config change, and forgets the items whose checks differ there.
-    pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Model, new: &Model) {
+    pub(crate) fn reindex(&mut self, to: &IndexMap, old: &Config, new: &Config) {
         let has_same_checks =
             |at: ItemRef| to.item(at).is_some_and(|after| old.item_checks(at).eq(new.item_checks(after)));
 
@@ -156,12 +156,12 @@ impl FitnessTracker {
 }
 
 /// Returns the checks of an item of which the config does not say whether all servers should pass.
-fn checks_without_passes_on(config: &Model, at: ItemRef) -> impl Iterator<Item = &Check> {
+fn checks_without_passes_on(config: &Config, at: ItemRef) -> impl Iterator<Item = &Check> {
     config.item_checks(at).filter(|check| check.expected_passes().is_none())
 }
 
 /// Returns the checks of an item that all servers run, and that the config lets only one pass.
-fn exclusive_checks(config: &Model, at: ItemRef) -> impl Iterator<Item = &Check> {
+fn exclusive_checks(config: &Config, at: ItemRef) -> impl Iterator<Item = &Check> {
     let system = &config.systems[at.system];
     let of_system = system.checks.iter().map(|check| (None, check));
     let of_item = system.items[at.item].checks.iter().map(move |check| (Some(at.item), check));

@@ -13,7 +13,7 @@ use crate::testing;
 use crate::testing::cluster::{CheckAnswer, ITEM, MS, TestCluster};
 
 fn keep(config: &mut Config) {
-    config.systems[0].items[0].policy.when_all_fail = WhenAllFail::Keep;
+    config.systems[0].items.edit(0).policy.when_all_fail = WhenAllFail::Keep;
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn a_check_that_is_too_slow_or_never_ends_fails() {
 #[test]
 fn hysteresis_counts_results_in_a_row() {
     let mut cluster = TestCluster::new("abc", |config| {
-        config.systems[0].items[0].checks[0].rise = 2;
+        config.systems[0].items.edit(0).checks[0].rise = 2;
     });
     cluster.run(MS(800));
     assert_eq!(cluster.states(), [ItemState::Standby; 3], "one success is not two");
@@ -118,7 +118,7 @@ fn ask_for_the_primary(config: &mut Config) {
     };
     let kind = CheckKind::Postgres { login, query: "SELECT 1".into(), role: Some(PostgresRole::Primary) };
     let check = Check { interval: MS(5000), ..testing::check(kind) };
-    config.systems[0].items[0].checks = vec![check];
+    config.systems[0].items.edit(0).checks = vec![check];
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn an_answer_about_the_role_is_enough_and_the_others_are_asked_at_once() {
 fn one_answer_of_a_sick_former_primary_does_not_get_the_item_back() {
     let mut cluster = TestCluster::fixed_config("abc", |config| {
         ask_for_the_primary(config);
-        config.systems[0].items[0].policy.failback = Failback::Never;
+        config.systems[0].items.edit(0).policy.failback = Failback::Never;
     });
     cluster.effects.check_answers = vec![CheckAnswer::Sick, CheckAnswer::Well, CheckAnswer::Other];
     cluster.run(MS(20_000));
@@ -272,7 +272,7 @@ fn a_check_of_a_service_that_comes_with_the_item_waits_for_it() {
 fn waits_for_the_item(host: &str, first: bool) {
     let mut cluster = TestCluster::fixed_config("abc", |config| {
         let kind = CheckKind::Tcp(CheckEndpoint { host: host.into(), port: 80 });
-        let item = &mut config.systems[0].items[0];
+        let item = &mut *config.systems[0].items.edit(0);
         item.checks = vec![testing::check(kind)];
         item.ip = Some(IpItem::parse("10.0.0.9", &Interface::Auto).expect("an address"));
         if first {
@@ -395,7 +395,7 @@ fn a_check_of_the_system_is_run_once_for_all_its_items() {
     let mut cluster = TestCluster::new("ab", |config| {
         config.systems[0].items = testing::items(4);
         config.systems[0].checks = vec![testing::program_check("/y")];
-        config.systems[0].items[3].checks = vec![testing::program_check("/z")];
+        config.systems[0].items.edit(3).checks = vec![testing::program_check("/z")];
     });
     cluster.run(MS(5500));
     let runs = cluster.effects.check_times[0].len();
@@ -422,7 +422,7 @@ fn a_check_of_the_system_is_run_once_for_all_its_items() {
 
 #[test]
 fn a_check_that_ran_through_a_stall_is_ignored() {
-    let mut cluster = TestCluster::new("abc", |config| config.systems[0].items[0].checks[0].fall = 1);
+    let mut cluster = TestCluster::new("abc", |config| config.systems[0].items.edit(0).checks[0].fall = 1);
     cluster.run(MS(3000));
     cluster.effects.check_answers[0] = CheckAnswer::Slow(400);
     let runs = cluster.effects.check_times[0].len();
@@ -443,9 +443,9 @@ fn a_check_that_ran_through_a_stall_is_ignored() {
 fn so_many_checks_at_once_are_run_a_few_at_a_time() {
     let mut cluster = TestCluster::new("a", |config| {
         config.systems[0].items = testing::items(200);
-        for item in &mut config.systems[0].items {
+        config.systems[0].items.update_all(|item| {
             item.checks = vec![testing::program_check("/x")];
-        }
+        });
     });
     cluster.effects.check_answers[0] = CheckAnswer::Never;
     cluster.run(MS(1100));
@@ -514,7 +514,7 @@ fn a_server_that_fails_a_check_for_all_is_a_problem() {
         assert!(!is_healthy(&cluster));
     }
     let mut cluster = TestCluster::new("abc", |config| {
-        config.systems[0].items[0].checks[0].passes_on = Some(PassesOn::All)
+        config.systems[0].items.edit(0).checks[0].passes_on = Some(PassesOn::All)
     });
     cluster.effects.check_answers = vec![Well, Sick, Sick];
     cluster.run(MS(10_000));

@@ -79,7 +79,7 @@ fn it_returns_after_an_uninterrupted_while() {
 /// Returns a cluster whose first server holds the item, which has no health checks.
 fn cluster() -> TestCluster {
     let mut cluster = TestCluster::new("abc", |config| {
-        config.systems[0].items[0].checks.clear();
+        config.systems[0].items.edit(0).checks.clear();
         config.timing.mature = MATURE;
     });
     cluster.run(MS(1000));
@@ -120,7 +120,8 @@ fn an_item_without_a_link_moves_at_once_and_returns_when_it_has_had_it_for_a_whi
 /// and reports only what is wrong with it.
 #[test]
 fn the_fault_of_an_item_ends_with_its_old_form() {
-    let mut cluster = TestCluster::fixed_config("abc", |config| config.systems[0].items[0].checks.clear());
+    let mut cluster =
+        TestCluster::fixed_config("abc", |config| config.systems[0].items.edit(0).checks.clear());
     cluster.run(MS(1000));
     lose(&mut cluster, 0);
     lose(&mut cluster, 1);
@@ -128,7 +129,7 @@ fn the_fault_of_an_item_ends_with_its_old_form() {
     assert_eq!(cluster.holders(), [2]);
     for node in 0..3 {
         let mut config = Config::clone(cluster[node].config());
-        config.systems[0].items[0].ip = IpItem::parse("10.0.0.9", &Interface::Auto).ok();
+        config.systems[0].items.edit(0).ip = IpItem::parse("10.0.0.9", &Interface::Auto).ok();
         cluster.adopt(node, config);
     }
     cluster.run(MS(1000));
@@ -185,8 +186,8 @@ fn a_node_without_a_quorum_keeps_what_it_has() {
 #[test]
 fn an_exclusive_item_is_released_at_once() {
     let mut cluster = TestCluster::new("abc", |config| {
-        config.systems[0].items[0].checks.clear();
-        config.systems[0].items[0].policy.isolated = IsolationPolicy::Drop;
+        config.systems[0].items.edit(0).checks.clear();
+        config.systems[0].items.edit(0).policy.isolated = IsolationPolicy::Drop;
     });
     cluster.run(MS(15_000));
     assert_eq!(cluster.holders(), [0]);

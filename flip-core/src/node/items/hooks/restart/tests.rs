@@ -10,7 +10,7 @@ fn group(settings: &Value) -> TestCluster {
         let system = &mut config.systems[0];
         (system.alive, system.release) = ("systemd".to_owned(), ReleaseMechanism::Hook);
         (system.hooks.runs_groups, system.hooks.declares_settings) = (true, true);
-        system.items[0].own = settings.as_object().cloned();
+        system.items.edit(0).own = settings.as_object().cloned();
     });
     cluster.run(10 * SECOND);
     assert_eq!(cluster.holders(), [0]);
@@ -35,7 +35,7 @@ fn an_edit_of_a_group_runs_only_alive_and_only_if_a_resource_differs() {
     ] {
         for at in 0..3 {
             let mut config = Config::clone(cluster[at].config());
-            config.systems[0].items[0].own = settings.as_object().cloned();
+            config.systems[0].items.edit(0).own = settings.as_object().cloned();
             cluster.adopt(at, config);
         }
         assert_eq!(hooks(&mut cluster), expected, "{settings}");

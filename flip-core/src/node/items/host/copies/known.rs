@@ -4,7 +4,7 @@ use serde_json::{Map, Value};
 
 use crate::base::id::{ItemId, ItemRef};
 use crate::base::sorted_map::SortedMap;
-use crate::config::Model;
+use crate::config::Config;
 
 type Resource = Map<String, Value>;
 
@@ -17,7 +17,7 @@ pub(super) struct KnownResources {
 }
 
 impl KnownResources {
-    pub(super) fn between(old: Option<&Model>, new: &Model) -> Self {
+    pub(super) fn between(old: Option<&Config>, new: &Config) -> Self {
         let by_item = old.map(|old| resources_by_item(old, true)).unwrap_or_default();
         let present = resources_by_item(new, false);
 
@@ -31,7 +31,7 @@ impl KnownResources {
 
     /// Returns the positions of a service's new resources. If it `is_waiting` for its first
     /// start since an earlier edit, all count as new.
-    pub(super) fn new_positions(&self, config: &Model, at: ItemRef, is_waiting: bool) -> Vec<usize> {
+    pub(super) fn new_positions(&self, config: &Config, at: ItemRef, is_waiting: bool) -> Vec<usize> {
         let item = config.item_at(at);
         let former = self.by_item.get(&item.id).map_or(&[][..], Vec::as_slice);
         let is_new = |resource: &Resource| {
@@ -44,7 +44,7 @@ impl KnownResources {
     }
 }
 
-fn resources_by_item(config: &Model, with_retired: bool) -> SortedMap<ItemId, Vec<Resource>> {
+fn resources_by_item(config: &Config, with_retired: bool) -> SortedMap<ItemId, Vec<Resource>> {
     let mut resources = SortedMap::new();
     for system in config.systems.iter().filter(|system| system.is_redefined_in_place()) {
         for item in system.items.iter().filter(|item| with_retired || !item.retired) {

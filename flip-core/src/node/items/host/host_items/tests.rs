@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crate::base::event::{Event, ItemState};
 use crate::base::id::ItemRef;
 use crate::base::time::Time;
+use crate::config::Config;
 use crate::config::{Interface, IpItem, IsolationPolicy};
 use crate::interface::Input;
 use crate::node::{Node, Start};
@@ -26,8 +27,8 @@ fn cluster(isolated: IsolationPolicy) -> TestCluster {
 fn cluster_with(isolated: IsolationPolicy, conflict: &str) -> TestCluster {
     let mut cluster = TestCluster::new("abc", |config| {
         config.systems[0].config.insert("conflict".to_owned(), conflict.into());
-        config.systems[0].items[0].checks.clear();
-        config.systems[0].items[0].policy.isolated = isolated;
+        config.systems[0].items.edit(0).checks.clear();
+        config.systems[0].items.edit(0).policy.isolated = isolated;
     });
     cluster.run(MS(30_000));
     assert_eq!(cluster.holders(), [0]);
@@ -171,9 +172,9 @@ fn a_copy_beside_that_of_the_host_stays_and_is_silent() {
 fn a_host_gets_a_copy_while_both_tools_have_the_item() {
     for isolated in [IsolationPolicy::Keep, IsolationPolicy::Take, IsolationPolicy::Drop] {
         let mut cluster = TestCluster::fixed_config("abc", |config| {
-            config.systems[0].items[0].checks.clear();
-            config.systems[0].items[0].policy.isolated = isolated;
-            config.systems[0].items[0].prefer = Some(2);
+            config.systems[0].items.edit(0).checks.clear();
+            config.systems[0].items.edit(0).policy.isolated = isolated;
+            config.systems[0].items.edit(0).prefer = Some(2);
             config.systems[0].both = true;
         });
         host_has(&mut cluster, 1, true);
@@ -270,7 +271,7 @@ fn an_item_that_comes_back_is_looked_for_anew() {
     let mut with = testing::config("a", "a");
     with.systems[0].items = testing::items(2);
     let mut without = with.clone();
-    without.systems[0].items.remove(0);
+    without.systems[0].items.rewrite(|items| items.remove(0));
     let (with, without) = (Arc::new(with), Arc::new(without));
     let start = Start { generation: 1, seed: [1; 32], keys: None };
     let at = |seconds: u64| Time::from_millis(seconds * 1000);
@@ -280,7 +281,7 @@ fn an_item_that_comes_back_is_looked_for_anew() {
     node.handle(Input::HostHas { item, found: Some("10.0.0.9/24 on eth0".into()) }, at(1));
     assert!(node.wanted(item).is_empty());
     for (config, seconds) in [(&without, 30), (&with, 100)] {
-        node.handle(Input::Config(Arc::new((&**config).into())), at(seconds));
+        node.handle(Input::Config(Arc::new(Config::clone(config))), at(seconds));
         node.handle(Input::Timeout, at(seconds + 50));
         while node.poll_output().is_some() {}
     }
@@ -294,7 +295,7 @@ fn a_host_publishes_that_it_no_longer_has_an_item_of_another_address() {
     let mut before = testing::config("a", "a");
     before.systems[0].items = testing::items(1);
     let mut after = before.clone();
-    after.systems[0].items[0].ip = IpItem::parse("10.0.0.9", &Interface::Auto).ok();
+    after.systems[0].items.edit(0).ip = IpItem::parse("10.0.0.9", &Interface::Auto).ok();
     let start = Start { generation: 1, seed: [1; 32], keys: None };
     let at = |seconds: u64| Time::from_millis(seconds * 1000);
     let mut node = Node::new(Arc::new(before), start, at(1));

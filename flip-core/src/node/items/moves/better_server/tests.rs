@@ -13,7 +13,7 @@ const DELAYS: [u64; 6] = [0, 150, 400, 650, 900, 1800];
 
 fn started(change: impl Fn(&mut Config)) -> TestCluster {
     let mut cluster = TestCluster::new("abc", |config| {
-        config.systems[0].items[0].policy.when_all_fail = WhenAllFail::Keep;
+        config.systems[0].items.edit(0).policy.when_all_fail = WhenAllFail::Keep;
         change(config);
     });
     cluster.pace = Some(MS(1)..=MS(3));
@@ -24,7 +24,7 @@ fn started(change: impl Fn(&mut Config)) -> TestCluster {
 }
 
 fn without_check(config: &mut Config) {
-    config.systems[0].items[0].checks.clear();
+    config.systems[0].items.edit(0).checks.clear();
 }
 
 fn has_moved(cluster: &TestCluster) -> bool {
@@ -47,7 +47,7 @@ fn time_until_takeover(cluster: &mut TestCluster) -> Duration {
 #[ignore = "sim"]
 fn a_check_that_fails_and_recovers_everywhere_moves_nothing() {
     for (rise, delay) in [1, 3].into_iter().flat_map(|rise| DELAYS.map(|delay| (rise, delay))) {
-        let mut cluster = started(|config| config.systems[0].items[0].checks[0].rise = rise);
+        let mut cluster = started(|config| config.systems[0].items.edit(0).checks[0].rise = rise);
 
         // From the second round on, the checks count as flapping.
         for length in [8000, 2600, 5000] {

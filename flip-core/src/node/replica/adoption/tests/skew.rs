@@ -175,7 +175,7 @@ fn what_belongs_to_nobody_who_knows_of_it_goes_to_one_of_them() {
 fn of_two_that_leave_an_item_to_each_other_one_keeps_it() {
     let items = ["p", "q", "r", "s"];
     let take = |config: &mut Config| {
-        config.systems[0].items.iter_mut().for_each(|item| item.policy.isolated = IsolationPolicy::Take);
+        config.systems[0].items.update_all(|item| item.policy.isolated = IsolationPolicy::Take);
     };
     for dead in 0..3 {
         let mut net = start("abc", &items, take);
@@ -203,9 +203,9 @@ fn who_was_removed_while_it_was_away_lets_go_when_it_is_back() {
     for isolated in [IsolationPolicy::Keep, IsolationPolicy::Take] {
         let items = &["x", "y", "z"];
         let policy = |mut config: Config| {
-            for item in &mut config.systems[0].items {
+            config.systems[0].items.update_all(|item| {
                 item.policy.isolated = isolated;
-            }
+            });
             config
         };
         let mut net = start("abc", items, |given| *given = policy(given.clone()));

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::list::{CHUNK_LEN, count_visits};
-use super::{ItemList, ModelItem};
+use super::{Item, ItemList};
 
 /// How the items of a system have changed. An item is recognized by its id.
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ impl ItemList {
 fn unshared_pairs<'a>(
     old: &'a ItemList,
     new: &'a ItemList,
-) -> impl Iterator<Item = (usize, &'a ModelItem, &'a ModelItem)> {
+) -> impl Iterator<Item = (usize, &'a Item, &'a Item)> {
     let chunks = old.chunks().iter().zip(new.chunks()).enumerate();
     chunks.filter(|(_, (old, new))| !Arc::ptr_eq(old, new)).flat_map(|(chunk, (old, new))| {
         count_visits(old.len());

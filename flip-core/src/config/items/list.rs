@@ -3,25 +3,26 @@
 //! need no pass over them.
 
 use std::fmt;
-use std::ops::Index;
+use std::ops::{Deref, DerefMut, Index};
 use std::sync::Arc;
 
 use super::id_index::IdIndex;
-use super::{ItemProperty, ModelItem};
+use super::{Item, ItemProperty};
 use crate::base::hash::mix_u64;
 use crate::base::id::ItemId;
+use crate::config::IsolationPolicy;
 
 /// A longer chunk makes a change copy more items, and a shorter one more pointers.
 pub(super) const CHUNK_LEN: usize = 32;
 
-/// The items of a [`ModelSystem`](super::ModelSystem), in listed order.
+/// The items of a [`System`](crate::config::System), in listed order.
 #[derive(Clone, Default)]
 pub struct ItemList(Arc<Chunks>);
 
 #[derive(Clone, Default)]
 struct Chunks {
     /// All but the last one are full, and none is empty.
-    chunks: Vec<Arc<Vec<ModelItem>>>,
+    chunks: Vec<Arc<Vec<Item>>>,
     len: usize,
     by_id: Arc<IdIndex>,
     summary: Summary,
@@ -38,7 +39,7 @@ struct Summary {
 }
 
 impl Summary {
-    fn add(&mut self, at: usize, item: &ModelItem) {
+    fn add(&mut self, at: usize, item: &Item) {
         for property in ItemProperty::ALL {
             self.counts[property as usize] += usize::from(item.has(property));
         }
@@ -49,7 +50,7 @@ impl Summary {
         self.digest = self.digest.wrapping_add(digest_share(at, item));
     }
 
-    fn remove(&mut self, at: usize, item: &ModelItem) {
+    fn remove(&mut self, at: usize, item: &Item) {
         for property in ItemProperty::ALL {
             self.counts[property as usize] -= usize::from(item.has(property));
         }
@@ -61,7 +62,7 @@ impl Summary {
 }
 
 /// Returns an item's share of [`ItemList::digest`]. Servers compare that, so it must never change.
-fn digest_share(at: usize, item: &ModelItem) -> u64 {
+fn digest_share(at: usize, item: &Item) -> u64 {
     let home = item.home.map_or(0, |home| home as u64 + 1);
     let isolated = item.policy.isolated.digest_value();
     [at as u64, home, isolated].into_iter().fold(item.id.0, |share, part| mix_u64(share ^ part))
@@ -82,18 +83,18 @@ impl ItemList {
 
     /// Returns the item at a position.
     #[must_use]
-    pub fn get(&self, at: usize) -> Option<&ModelItem> {
+    pub fn get(&self, at: usize) -> Option<&Item> {
         count_visits(1);
         self.0.chunks.get(at / CHUNK_LEN)?.get(at % CHUNK_LEN)
     }
 
-    pub(crate) fn last(&self) -> Option<&ModelItem> {
+    pub(crate) fn last(&self) -> Option<&Item> {
         self.0.chunks.last()?.last()
     }
 
     /// Returns all items, in listed order.
     #[must_use]
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &ModelItem> + ExactSizeIterator + Clone {
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Item> + ExactSizeIterator + Clone {
         self.iter_from(0)
     }
 
@@ -101,7 +102,7 @@ impl ItemList {
     pub(crate) fn iter_from(
         &self,
         first: usize,
-    ) -> impl DoubleEndedIterator<Item = &ModelItem> + ExactSizeIterator + Clone {
+    ) -> impl DoubleEndedIterator<Item = &Item> + ExactSizeIterator + Clone {
         (first..self.len()).map(|at| &self[at])
     }
 
@@ -126,7 +127,7 @@ impl ItemList {
     }
 
     /// Returns the items that have a property, with their positions.
-    pub(crate) fn with(&self, property: ItemProperty) -> impl Iterator<Item = (usize, &ModelItem)> {
+    pub(crate) fn with(&self, property: ItemProperty) -> impl Iterator<Item = (usize, &Item)> {
         let matching = self.iter().enumerate().filter(move |(_, item)| item.has(property));
         matching.take(self.count_with(property))
     }
@@ -158,11 +159,12 @@ impl ItemList {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    pub(super) fn chunks(&self) -> &[Arc<Vec<ModelItem>>] {
+    pub(super) fn chunks(&self) -> &[Arc<Vec<Item>>] {
         &self.0.chunks
     }
 
-    pub(crate) fn push(&mut self, mut item: ModelItem) {
+    /// Adds an item at the end.
+    pub fn push(&mut self, mut item: Item) {
         if let Some(last) = self.last().filter(|last| last.spec == item.spec) {
             item.spec = Arc::clone(&last.spec);
         }
@@ -178,7 +180,7 @@ impl ItemList {
     }
 
     /// Gives the item at a position another definition. If that is equal, the list stays shared.
-    pub(crate) fn set(&mut self, at: usize, item: ModelItem) {
+    pub(crate) fn set(&mut self, at: usize, item: Item) {
         debug_assert_eq!(self[at].id, item.id, "the index has the item's id");
         if self[at] == item {
             return;
@@ -191,16 +193,45 @@ impl ItemList {
         *slot = item;
     }
 
+    /// Returns the item at a position, to change it. Its id must stay.
+    pub fn edit(&mut self, at: usize) -> impl DerefMut<Target = Item> {
+        EditedItem { item: self[at].clone(), list: self, at }
+    }
+
+    /// Changes each item.
+    pub fn update_all(&mut self, change: impl FnMut(&mut Item)) {
+        self.rewrite(|items| items.iter_mut().for_each(change));
+    }
+
+    /// Changes the list as a whole. It then shares nothing with other lists.
+    pub fn rewrite<R>(&mut self, change: impl FnOnce(&mut Vec<Item>) -> R) -> R {
+        let mut items = self.iter().cloned().collect();
+        let result = change(&mut items);
+        *self = items.into_iter().collect();
+        result
+    }
+
+    /// Returns whether an item has this policy.
+    pub(crate) fn has_policy(&self, isolated: IsolationPolicy) -> bool {
+        let leased = self.count_with(ItemProperty::Leased);
+        let taken = self.count_with(ItemProperty::TakenWithoutQuorum);
+        match isolated {
+            IsolationPolicy::Drop => leased > 0,
+            IsolationPolicy::Take => taken > 0,
+            IsolationPolicy::Keep => leased + taken < self.len(),
+        }
+    }
+
     /// Sets the stored home and the stay of the item at a position.
     pub(crate) fn set_home(&mut self, at: usize, home: Option<usize>, stay: Option<usize>) {
         let item = &self[at];
         if (item.home, item.stay) != (home, stay) {
-            self.set(at, ModelItem { home, stay, ..item.clone() });
+            self.set(at, Item { home, stay, ..item.clone() });
         }
     }
 
     /// Removes and returns the items from a position on.
-    pub(crate) fn split_off(&mut self, first: usize) -> Vec<ModelItem> {
+    pub(crate) fn split_off(&mut self, first: usize) -> Vec<Item> {
         let removed: Vec<_> = self.iter_from(first).cloned().collect();
         if removed.is_empty() {
             return removed;
@@ -221,31 +252,67 @@ impl ItemList {
 }
 
 /// Returns a chunk for changes, after copying it if another list has it too.
-fn unshare(chunk: &mut Arc<Vec<ModelItem>>) -> &mut Vec<ModelItem> {
+fn unshare(chunk: &mut Arc<Vec<Item>>) -> &mut Vec<Item> {
     let items = Arc::make_mut(chunk);
     items.reserve_exact(CHUNK_LEN - items.len());
     items
 }
 
 impl Index<usize> for ItemList {
-    type Output = ModelItem;
+    type Output = Item;
 
-    fn index(&self, at: usize) -> &ModelItem {
+    fn index(&self, at: usize) -> &Item {
         count_visits(1);
         &self.0.chunks[at / CHUNK_LEN][at % CHUNK_LEN]
     }
 }
 
-impl Extend<ModelItem> for ItemList {
-    fn extend<I: IntoIterator<Item = ModelItem>>(&mut self, items: I) {
+/// A copy of an item, which replaces the original when it is dropped. So the list's sums follow.
+struct EditedItem<'a> {
+    list: &'a mut ItemList,
+    at: usize,
+    item: Item,
+}
+
+impl Deref for EditedItem<'_> {
+    type Target = Item;
+
+    fn deref(&self) -> &Item {
+        &self.item
+    }
+}
+
+impl DerefMut for EditedItem<'_> {
+    fn deref_mut(&mut self) -> &mut Item {
+        &mut self.item
+    }
+}
+
+impl Drop for EditedItem<'_> {
+    fn drop(&mut self) {
+        self.list.set(self.at, self.item.clone());
+    }
+}
+
+impl<'a> IntoIterator for &'a ItemList {
+    type Item = &'a Item;
+    type IntoIter = Box<dyn Iterator<Item = &'a Item> + Send + 'a>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        Box::new(self.iter())
+    }
+}
+
+impl Extend<Item> for ItemList {
+    fn extend<I: IntoIterator<Item = Item>>(&mut self, items: I) {
         for item in items {
             self.push(item);
         }
     }
 }
 
-impl FromIterator<ModelItem> for ItemList {
-    fn from_iter<I: IntoIterator<Item = ModelItem>>(items: I) -> Self {
+impl FromIterator<Item> for ItemList {
+    fn from_iter<I: IntoIterator<Item = Item>>(items: I) -> Self {
         let mut list = Self::default();
         list.extend(items);
         list

@@ -1,72 +1,71 @@
-//! An item of a [`Model`](super::Model). Most items of a large system differ only in their names
-//! and homes, so they share all other settings.
+//! An item. Most items of a large system differ only in their names and homes, so they share all
+//! other settings.
 
-use std::ops::Deref;
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::id::ItemId;
 use crate::config::{
-    Check, Executable, Failback, IpItem, IsolationPolicy, Item, ItemMode, ItemPolicy, PlacementConstraints,
+    Check, Executable, Failback, IpItem, IsolationPolicy, ItemMode, ItemPolicy, PlacementConstraints,
     StartStopCommands, constraints, ip,
 };
 
-/// An [`Item`] in a model, with the same fields. It dereferences to those that are shared.
+/// One entry of a system's `data`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ModelItem {
-    /// As [`Item::name`].
+pub struct Item {
+    /// Its name: the key `name` or the text in the config; for a group without a name, its first
+    /// address.
     pub name: String,
-    /// As [`Item::id`].
+    /// Its id, the same on all servers.
     pub id: ItemId,
-    pub(crate) home: Option<usize>,
-    pub(crate) stay: Option<usize>,
-    pub(crate) retired: bool,
-    pub(crate) spec: Arc<ItemSpec>,
+    /// Position of the server that the catalog names as its home, so that it stays there when
+    /// servers or items are added or removed. `prefer` has precedence.
+    pub home: Option<usize>,
+    /// Position of the server where it stays away from its home, as the catalog remembers
+    /// (`failback`).
+    pub stay: Option<usize>,
+    /// True if the config file does not name it, but some server may still have it. It is placed
+    /// nowhere, and is dropped when all servers have released it. Only a running node's config has
+    /// such items, after all others of their system.
+    pub retired: bool,
+    /// Its other settings, to which it dereferences.
+    pub spec: Arc<ItemSpec>,
 }
 
-/// Defines [`ItemSpec`] and the conversions between [`Item`] and [`ModelItem`]. Both name every
-/// field, so a field that `Item` gains does not compile until it is in the list below.
-macro_rules! shared_fields {
-    ($($field:ident: $type:ty,)+) => {
-        /// The fields of an [`Item`] that are often equal throughout its system.
-        #[derive(Clone, Debug, PartialEq, Eq)]
-        pub struct ItemSpec {
-            $(pub $field: $type,)+
-        }
-
-        impl From<Item> for ModelItem {
-            fn from(item: Item) -> Self {
-                let Item { name, id, home, stay, retired, $($field,)+ } = item;
-                Self { name, id, home, stay, retired, spec: Arc::new(ItemSpec { $($field,)+ }) }
-            }
-        }
-
-        impl ModelItem {
-            /// Returns the released form.
-            #[must_use]
-            pub fn to_item(&self) -> Item {
-                let Self { name, id, home, stay, retired, spec } = self.clone();
-                let ItemSpec { $($field,)+ } = Arc::unwrap_or_clone(spec);
-                Item { name, id, home, stay, retired, $($field,)+ }
-            }
-        }
-    };
-}
-
-shared_fields! {
-    prefer: Option<usize>,
-    placing: Option<Arc<PlacementConstraints>>,
-    policy: ItemPolicy,
-    mode: ItemMode,
-    stop_timeout: Option<Duration>,
-    needs_watchdog: bool,
-    checks: Vec<Check>,
-    notify: Option<Arc<Executable>>,
-    of_pool: bool,
-    global: bool,
-    own: Option<serde_json::Map<String, serde_json::Value>>,
-    first: Arc<[StartStopCommands]>,
-    ip: Option<IpItem>,
+/// The settings of an [`Item`] that are often equal throughout its system.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ItemSpec {
+    /// Position of the server that the config names as its home (`prefer`).
+    pub prefer: Option<usize>,
+    /// The constraints on its placement (`servers`, `prefer`, `apart`), if it has any.
+    pub placing: Option<Arc<PlacementConstraints>>,
+    /// Its policy for failures: its own, or that of its system.
+    pub policy: ItemPolicy,
+    /// Whether an operator has stopped or paused it. That comes from the catalog, and shows in
+    /// `placing`, `policy` and `checks` too.
+    pub mode: ItemMode,
+    /// How long its `down` hook may take when its lease is lost; none if that has to fit into the
+    /// lease, or the item needs none.
+    pub stop_timeout: Option<Duration>,
+    /// True if its host has to reset itself when it does not stop in time (`fence`).
+    pub needs_watchdog: bool,
+    /// The health checks that a server must pass to hold this item, in addition to those of its
+    /// system.
+    pub checks: Vec<Check>,
+    /// The program that is notified of the item's holder: its own `notify`, or the system's.
+    pub notify: Option<Arc<Executable>>,
+    /// True if it came from the pool of its system, and goes with its entry there (`pool`).
+    pub of_pool: bool,
+    /// True if it belongs to a federation, and another site may have it too for a moment
+    /// (`global`).
+    pub global: bool,
+    /// Its whole entry, as settings for its hooks, if that is an object with more than a name.
+    pub own: Option<serde_json::Map<String, serde_json::Value>>,
+    /// The commands to run before its addresses are added (`first`), in an `ip` system.
+    pub first: Arc<[StartStopCommands]>,
+    /// Its addresses, in an `ip` or `services` system.
+    pub ip: Option<IpItem>,
 }
 
 /// A property by which an [`ItemList`](super::ItemList) counts its items. Code for such items then
@@ -113,7 +112,7 @@ impl ItemProperty {
     ];
 }
 
-impl Deref for ModelItem {
+impl Deref for Item {
     type Target = ItemSpec;
 
     fn deref(&self) -> &ItemSpec {
@@ -121,7 +120,13 @@ impl Deref for ModelItem {
     }
 }
 
-impl ModelItem {
+impl DerefMut for Item {
+    fn deref_mut(&mut self) -> &mut ItemSpec {
+        Arc::make_mut(&mut self.spec)
+    }
+}
+
+impl Item {
     pub(crate) fn has(&self, property: ItemProperty) -> bool {
         match property {
             ItemProperty::Leased => self.policy.isolated == IsolationPolicy::Drop,
@@ -139,24 +144,28 @@ impl ModelItem {
     }
 
     /// Returns whether `text` is its name or one of its addresses.
-    pub(crate) fn is_called(&self, text: &str) -> bool {
+    #[must_use]
+    pub fn is_called(&self, text: &str) -> bool {
         self.name == text || ip::has_address(self.ip.as_ref(), text)
     }
 }
 
 impl ItemSpec {
     /// Returns its addresses with their prefixes, in an `ip` system.
-    pub(crate) fn addresses(&self) -> Vec<String> {
+    #[must_use]
+    pub fn addresses(&self) -> Vec<String> {
         ip::addresses(self.ip.as_ref())
     }
 
     /// Returns whether it can be announced to neighbours.
-    pub(crate) fn has_neighbours(&self) -> bool {
+    #[must_use]
+    pub fn has_neighbours(&self) -> bool {
         ip::has_neighbours(self.ip.as_ref())
     }
 
     /// Returns whether it has a MAC address of its own (`mac`).
-    pub(crate) fn has_own_mac(&self) -> bool {
+    #[must_use]
+    pub fn has_own_mac(&self) -> bool {
         ip::has_own_mac(self.ip.as_ref())
     }
 

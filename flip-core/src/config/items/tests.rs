@@ -2,10 +2,12 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
+use crate::base::id::ItemId;
 use crate::config::Failback;
+use crate::config::IsolationPolicy;
 use crate::testing;
 
-fn random_item(rng: &mut StdRng, number: usize) -> ModelItem {
+fn random_item(rng: &mut StdRng, number: usize) -> Item {
     let mut item = Item::plain("test", &number.to_string());
     item.home = rng.random_bool(0.7).then(|| rng.random_range(0..5));
     item.prefer = rng.random_bool(0.05).then_some(1);
@@ -15,7 +17,7 @@ fn random_item(rng: &mut StdRng, number: usize) -> ModelItem {
 }
 
 /// Makes one random change in a list, and in a vector with the same items.
-fn change(rng: &mut StdRng, list: &mut ItemList, plain: &mut Vec<ModelItem>, next_number: &mut usize) {
+fn change(rng: &mut StdRng, list: &mut ItemList, plain: &mut Vec<Item>, next_number: &mut usize) {
     *next_number += 1;
     let item = random_item(rng, *next_number);
     let at = rng.random_range(0..=plain.len());
@@ -48,7 +50,7 @@ fn change(rng: &mut StdRng, list: &mut ItemList, plain: &mut Vec<ModelItem>, nex
     }
 }
 
-fn assert_summary(list: &ItemList, plain: &[ModelItem]) {
+fn assert_summary(list: &ItemList, plain: &[Item]) {
     assert!(list.iter().eq(plain));
     assert!(plain.iter().enumerate().all(|(at, item)| list.position_of(item.id) == Some(at)));
     assert_eq!(list.position_of(ItemId(1)), None);
@@ -63,8 +65,8 @@ fn assert_summary(list: &ItemList, plain: &[ModelItem]) {
     }
 }
 
-fn assert_changes(changes: &ItemChanges, old: &[ModelItem], new: &[ModelItem]) {
-    let find = |list: &[ModelItem], item: &ModelItem| list.iter().position(|other| other.id == item.id);
+fn assert_changes(changes: &ItemChanges, old: &[Item], new: &[Item]) {
+    let find = |list: &[Item], item: &Item| list.iter().position(|other| other.id == item.id);
 
     let mut modified = Vec::new();
     for (before, item) in old.iter().enumerate() {
@@ -104,38 +106,11 @@ fn a_list_behaves_like_a_vector_and_knows_its_changes() {
 
 #[test]
 fn a_change_copies_one_chunk_and_plain_items_share_their_settings() {
-    let before: ItemList = testing::items(1_000).into_iter().map(Into::into).collect();
+    let before = testing::items(1_000);
     let mut after = before.clone();
     after.set_home(500, Some(1), None);
 
     let chunks = before.chunks().iter().zip(after.chunks());
     assert_eq!(chunks.filter(|(before, after)| !std::sync::Arc::ptr_eq(before, after)).count(), 1);
     assert!(after.iter().all(|item| std::sync::Arc::ptr_eq(&item.spec, &before[0].spec)));
-}
-
-#[test]
-fn a_config_comes_back_from_its_model_unchanged() {
-    let mut rng = StdRng::seed_from_u64(1);
-    let mut config = testing::config("abc", "b");
-    config.systems[0].items = (0..70).map(|number| random_item(&mut rng, number).to_item()).collect();
-
-    assert_eq!(format!("{:?}", Model::from(&config).to_config()), format!("{config:?}"));
-}
-
-#[test]
-fn a_config_that_reuses_the_items_of_an_earlier_one_equals_a_new_copy() {
-    let mut rng = StdRng::seed_from_u64(1);
-    let mut model = Model::from(testing::config("abc", "b"));
-    let (mut plain, mut next_number) = (Vec::from_iter(model.systems[0].items.iter().cloned()), 0);
-    let mut config = model.to_config();
-
-    for _ in 0..100 {
-        let before = model.clone();
-        for _ in 0..3 {
-            change(&mut rng, &mut model.systems[0].items, &mut plain, &mut next_number);
-        }
-
-        config = model.to_config_reusing(&before, config);
-        assert_eq!(format!("{config:?}"), format!("{:?}", model.to_config()));
-    }
 }

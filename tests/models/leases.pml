@@ -8,7 +8,6 @@
  *   -DFAULTY=12                        the servers that may restart or lose their disks; by default all
  *   -DABSENT=3                         the founders whose disks set 1 does not name
  *   -DREFOUND                          set 2 is a new founding, not a successor
- *   -DUPGRADE                          the same, and set 1 is the config's list of rule R9, without disks
  *   -DTOKENS=n                         with fencing tokens, n for each set (1 to 3): see tokens.pml
  *   -DWITNESS                          fails as soon as a set is settled by the report of a new disk
  *
@@ -29,11 +28,8 @@
 #ifndef ABSENT
 #define ABSENT 0
 #endif
-#ifndef UPGRADE
-#define UPGRADE false
-#endif
 #ifndef REFOUND
-#define REFOUND UPGRADE
+#define REFOUND false
 #endif
 #ifndef WITNESS
 #define WITNESS false
@@ -45,7 +41,7 @@
 
 mtype = {
     FORMER_MAJORITY, NEW_MAJORITY, OLD_CLAIMS, SAME_FOUNDING, CLAIM_NAMES_DISK, NEW_DISK_ONLY, FORGET_GRANTS,
-    FORGET_LEGACY_GRANTS, KEEP_DEADLINE, QUARANTINE, QUARANTINE_IF_NAMED, REPORT_FROM_DISK, REPORT_PROMISES,
+    KEEP_DEADLINE, QUARANTINE, QUARANTINE_IF_NAMED, REPORT_FROM_DISK, REPORT_PROMISES,
     REPORT_QUARANTINE, REPORT_QUORUM, ALL_NAMES, ONE_CHANGE, SAME_NAMES, REPORT_STOPS,
     HIGHEST_TOKEN, TOKEN_NAMES_SET, FORMER_VOTES, VOTE_EXPIRY, WITHDRAWAL, CEILING, LAPSE
 };
@@ -77,7 +73,6 @@ byte newest = 1;              /* the last set that was chosen */
 byte settled = 1;             /* the last set that some server takes for settled */
 
 #define FOUNDING(number) ((number) == NONE -> NONE : (REFOUND && (number) > 1 -> 2 : 1))
-#define IS_LEGACY(number) (UPGRADE && (number) == 1)
 #define IS_MAJORITY(servers, set) (2 * SIZE((servers) & sets[set].voters) > SIZE(sets[set].voters))
 /* The former set that counts besides a set, or NONE. */
 #define FORMER(set) (set > settled -> set - 1 : NONE)
@@ -111,7 +106,7 @@ inline end_promise(s) {
 }
 
 #define IS_NAMED(s, new) (sets[new].disk[s] == server[s].disk || sets[FORMER(new)].disk[s] == server[s].disk)
-#define MAY_SKIP_QUARANTINE(s, new) (server[s].quarantine > 0 && !IS_LEGACY(new) \
+#define MAY_SKIP_QUARANTINE(s, new) (server[s].quarantine > 0 \
     && (!IS_NAMED(s, new) || !ON(QUARANTINE_IF_NAMED)))
 
 /* A server uses a set as soon as it learns of it. */
@@ -233,7 +228,7 @@ inline update_deadline(c) {
 
 /* A claim names a set and a disk. The set may be newer than the voter's, but not older. */
 #define MAY_GRANT(s, c) (GRANTER(c, s) != NONE \
-    && (GRANTER(c, s) == server[s].disk || IS_LEGACY(claimant[c].set) || !ON(CLAIM_NAMES_DISK)) \
+    && (GRANTER(c, s) == server[s].disk || !ON(CLAIM_NAMES_DISK)) \
     && (FOUNDING(server[s].set) == FOUNDING(claimant[c].set) || !ON(SAME_FOUNDING)) \
     && (server[s].set <= claimant[c].set || !ON(OLD_CLAIMS)))
 #define IS_FREE(s, c) ((server[s].promise == 0 || server[s].promised_to == c) \
@@ -281,7 +276,7 @@ hidden byte previous_disk[MAX_SERVERS];
 /* A claimant goes on with another set, or with the same one now that it is settled. */
 inline apply_voters(c, new, new_former) {
     previous = claimant[c].set;
-    before = (FOUNDING(previous) == FOUNDING(new) || IS_LEGACY(previous) -> claimant[c].deadline : 0);
+    before = (FOUNDING(previous) == FOUNDING(new) -> claimant[c].deadline : 0);
     if
     :: ON(KEEP_DEADLINE) -> claimant[c].kept_deadline = MAX(claimant[c].kept_deadline, before)
     :: else
@@ -293,8 +288,7 @@ inline apply_voters(c, new, new_former) {
     claimant[c].former = new_former;
     for (i : 0 .. MAX_SERVERS - 1) {
         if
-        :: IS_LEGACY(previous) && ON(FORGET_LEGACY_GRANTS) -> claimant[c].grant[i] = 0
-        :: !IS_LEGACY(previous) && GRANTER(c, i) != previous_disk[i] && ON(FORGET_GRANTS) -> claimant[c].grant[i] = 0
+        :: GRANTER(c, i) != previous_disk[i] && ON(FORGET_GRANTS) -> claimant[c].grant[i] = 0
         :: else
         fi
     }

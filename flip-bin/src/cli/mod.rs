@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use flip_core::config::SeedAddress;
-use flip_core::config::releases::DOWNGRADE_TARGETS;
 use flip_core::plan::WhatIf;
 
 use crate::shared::api::NewSite;
@@ -428,10 +427,6 @@ pub struct CheckArgs {
     /// Exits with 1 if there are warnings.
     #[arg(long)]
     pub strict: bool,
-    /// Fails if the file or the cluster's config has keys that this earlier release cannot read,
-    /// or stopped or paused items that it would run, and lists them.
-    #[arg(long, value_name = "RELEASE", value_parser = Vec::from_iter(DOWNGRADE_TARGETS.iter().map(|(name, _)| *name)))]
-    pub downgrade_to: Option<String>,
     #[command(flatten)]
     pub state: StateArgs,
 }

@@ -9,7 +9,6 @@
 //!
 //! Despite its name, `bundle.warnings` collects all problems, errors included.
 
-mod downgrade;
 mod host;
 mod names;
 mod reload;
@@ -36,10 +35,11 @@ use names::NameReport;
 /// reload would refuse.
 pub fn run(args: &CheckArgs) -> Outcome {
     let place = args.place.as_ref().unwrap_or(&args.config.config);
-    let mut config = match read(args, place) {
-        Ok(config) => config,
-        Err(ConfigLoadError(text)) => return exit_with(2, &text),
-    };
+    let mut config =
+        match EffectiveConfig::read(&args.config, place, &args.state, UnlistedHost::ReadAsFirstServer) {
+            Ok(config) => config,
+            Err(ConfigLoadError(text)) => return exit_with(2, &text),
+        };
     let resolved_lines = match inspect(config.running_mut(), place) {
         Ok(lines) => lines,
         Err(ConfigLoadError(text)) => return exit_with(2, &text),
@@ -49,11 +49,6 @@ pub fn run(args: &CheckArgs) -> Outcome {
     if problems.iter().any(|problem| problem.severity == Severity::Error) {
         config::print_problems(&problems);
         return Ok(ExitCode::from(2));
-    }
-
-    if let Some(release) = &args.downgrade_to {
-        config::print_problems(&problems);
-        return downgrade::run(release, &config.file, config.stored.as_ref());
     }
 
     let mut effect = reload::effect(&config.file, config.stored.as_ref(), &args.state);
@@ -76,14 +71,6 @@ pub fn run(args: &CheckArgs) -> Outcome {
 
     let has_failed = args.strict && !problems.is_empty();
     Ok(ExitCode::from(u8::from(has_failed)))
-}
-
-fn read(args: &CheckArgs, place: &Path) -> Result<EffectiveConfig, ConfigLoadError> {
-    // An older release refuses a file that relies on the running config.
-    if args.downgrade_to.is_some() && args.config.config.is_file() {
-        config::read_alone(&args.config, place)?;
-    }
-    EffectiveConfig::read(&args.config, place, &args.state, UnlistedHost::ReadAsFirstServer)
 }
 
 /// Adds the problems that a config has on this host to its warnings. Returns a line about each host

@@ -39,7 +39,7 @@ pub(crate) enum FaultKind {
     /// A check has failed earlier, and nothing fails now. The server takes the item only if no
     /// other one can.
     Old,
-    /// The `notify` program is still running. Only older releases count that as a fault.
+    /// The `notify` program is still running. That is no fault.
     Notify,
     /// The checks have no result yet.
     Pending,

@@ -131,8 +131,8 @@ pub const AUTO_VOTER_TARGET: usize = 3;
 /// A cluster of the library has this many voters if it has enough members: five tolerate two
 /// failures.
 pub(crate) const MAX_AUTO_VOTERS: usize = 5;
-/// Time for which a voter that accepted a voter set change accepts no other one.
-pub const PROPOSAL_TTL: Duration = Duration::from_secs(10);
+/// How long an edit may wait that a node makes by itself, or for a server that joins.
+pub const INTERNAL_EDIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Length of a join request, in bytes: the server's catalog entry and some headroom.
 pub const MAX_JOIN_REQUEST_LEN: usize = 2 * MAX_CATALOG_ENTRY_LEN;
 /// Number of servers that one member admits at once.

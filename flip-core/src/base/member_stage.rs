@@ -13,7 +13,7 @@ pub(crate) enum MemberStage {
     Newcomer,
     /// Some of its predecessors have stopped, and others still run: a rolling update is under way.
     Replacement,
-    /// Any other server, also a daemon or a member of an older release.
+    /// Any other server, also a daemon.
     #[default]
     Established,
 }

@@ -36,11 +36,7 @@ impl BootstrapSettings {
         let mut seeds = seeds.to_vec();
         seeds.sort_by(|a, b| (&a.host, a.port).cmp(&(&b.host, b.port)));
         seeds.dedup();
-        self.ordered_digest(&seeds)
-    }
 
-    /// Returns the hash that older releases compare, for which the order of the seeds counts.
-    pub(crate) fn ordered_digest(&self, seeds: &[SeedAddress]) -> [u8; 32] {
         let seeds: Vec<_> = seeds.iter().map(|seed| (&seed.host, seed.port)).collect();
         let all = json!([self.expect, seeds, canonical_json(&json!(self.settings))]);
         blake3::hash(all.to_string().as_bytes()).into()

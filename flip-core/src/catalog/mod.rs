@@ -57,9 +57,12 @@ mod votes;
 #[cfg(test)]
 mod tests;
 
-/// Incremented by each release that accepts entries which the previous one rejects. Servers
-/// announce it to each other.
-pub const FEATURE_VERSION: u16 = 3;
+/// The number by which servers tell each other their release.
+pub const FEATURE_VERSION: u16 = 10;
+/// The oldest release that this one works with.
+pub const OLDEST_PEER: &str = "0.1.5";
+/// The feature version of [`OLDEST_PEER`].
+pub(crate) const OLDEST_PEER_VERSION: u16 = 9;
 
 pub use crate::config::{LOCAL_KEYS, VOTES};
 pub use apply_edit::HOME;

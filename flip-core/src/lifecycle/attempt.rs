@@ -20,7 +20,7 @@ use crate::rules::join::{InvalidResponse, JoinStep, Joiner};
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const CLOSED_MESSAGE: &str = "the member closed the connection: it has a different `key` or `cluster_id` \
-    (the cluster's secret and name), or runs an older release";
+    (the cluster's secret and name)";
 const CLOSED_MESSAGE_FOR_LIBRARY: &str = "the member closed the connection: its cluster has another name or \
     secret; to change the secret, see `Builder::also_accept`";
 const TIMEOUT_MESSAGE: &str = "timed out waiting for the member to add this server to the cluster";

@@ -41,7 +41,7 @@ pub(crate) struct NodeParts {
     pub(crate) items: Items,
     pub(crate) replica: ReplicaManager,
     /// The agreement on who votes. None in a node whose driver does not store a voter's state: such
-    /// a node takes the voters from its config, as release 0.1.0 does (rule R9).
+    /// a node takes the voters from its config, by rule R9.
     pub(crate) voters: Option<VoterAgreement>,
     pub(super) discovery: Discovery,
     pub(super) partial_cut: PartialCut,

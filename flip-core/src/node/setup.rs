@@ -71,9 +71,6 @@ pub struct NodeSetup {
 pub enum Protocol {
     /// What ships: a replicated catalog, agreement on the voters, and fencing tokens.
     Agreement { catalog: Catalog, local: LocalSettings, voter_state: StoredVoterState },
-    /// A replicated catalog whose voters change as in 0.1.0 (rule R9), which is not safe during a
-    /// partition. One such node makes all members follow that rule.
-    Legacy { catalog: Catalog, local: LocalSettings },
     /// No catalog: the voters are those of the config, and edits are refused.
     FixedConfig,
 }
@@ -200,7 +197,6 @@ impl Node {
                 parts.restore_catalog(catalog, local);
                 parts.restore_voter_state(&voter_state);
             }
-            Protocol::Legacy { catalog, local } => parts.restore_catalog(catalog, local),
             Protocol::FixedConfig => {}
         }
         parts.replica.note_file();
@@ -319,10 +315,6 @@ impl NodeParts {
 
     /// Makes a node with a catalog take part in the agreement on the voters.
     pub(super) fn restore_voter_state(&mut self, stored: &StoredVoterState) {
-        if self.replica.catalog().is_none() {
-            return;
-        }
-
         let voters = self.voters.insert(VoterAgreement::new(&mut self.base, stored));
         if voters.set().is_some() {
             self.discovery.note_restart(self.base.cx.now);

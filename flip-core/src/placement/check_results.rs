@@ -22,12 +22,11 @@ pub(crate) fn compared_count(config: &Config, at: ItemRef) -> usize {
 /// Returns the servers that pass every check which any of them passes. `results` has the position
 /// of each server, and whether it passes each check. The item is unhealthy on all of these servers.
 ///
-/// Returns none if there is no such server, or if a server has reported no failed check: that
-/// server runs an older release, and would place the item differently.
+/// Returns none if there is no such server, or if a server has not reported which check fails.
 pub(super) fn best_servers(results: &[(usize, Vec<bool>)]) -> Option<Vec<usize>> {
     let (_, first) = results.first()?;
-    let has_older_release = results.iter().any(|(_, passes)| !passes.contains(&false));
-    if has_older_release {
+    let lacks_results = results.iter().any(|(_, passes)| !passes.contains(&false));
+    if lacks_results {
         return None;
     }
 

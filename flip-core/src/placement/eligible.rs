@@ -122,9 +122,9 @@ impl<'a, S: EligibilitySource> SystemRules<'a, S> {
         Self { config, system, cluster, ready, past_hold_down, last_resort, next_hold_down_end, candidates }
     }
 
-    /// Places all items. With `is_sticky`, an item that is away from its home stays with its holder
-    /// if the loads allow it. It is false while any server runs a release without that rule.
-    pub(crate) fn place(&self, homes: Homes, is_sticky: bool) -> Placement {
+    /// Places all items. An item that is away from its home stays with its holder if the loads
+    /// allow it.
+    pub(crate) fn place(&self, homes: Homes) -> Placement {
         let Self { config, system, .. } = *self;
         let mut members = placement::members(config, system);
         if self.candidates.is_empty() {
@@ -140,11 +140,8 @@ impl<'a, S: EligibilitySource> SystemRules<'a, S> {
         };
 
         let may_hold = |server: usize, item: usize| self.may_hold(server, item);
-        let placed = if is_sticky {
-            sticky::assign_sticky(&task, may_hold, |item| self.cluster.holders(ItemRef { system, item }))
-        } else {
-            placement::assign_items(&task, may_hold).placed
-        };
+        let placed =
+            sticky::assign_sticky(&task, may_hold, |item| self.cluster.holders(ItemRef { system, item }));
         task.into_placement(placed)
     }
 

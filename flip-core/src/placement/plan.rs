@@ -97,7 +97,7 @@ pub(crate) fn place_all(config: &Config, state: &ClusterState) -> Vec<Vec<Holder
         .enumerate()
         .map(|(system, homes)| {
             let cluster = HypotheticalCluster { config, state, failed_server: None };
-            SystemRules::new(config, system, cluster).place(homes, true).to_vec()
+            SystemRules::new(config, system, cluster).place(homes).to_vec()
         })
         .collect()
 }

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 
 use crate::base::event::ItemState;
 use crate::base::sorted_map::SortedMap;
+use crate::catalog::OLDEST_PEER;
 use crate::report::hint::{join_first_names, join_names, pluralize};
 use crate::report::status::{
     COPY_PROBLEM_PREFIX, ExposureCause, ItemStatus, MemberState, MemberStatus, PLUGIN_PROBLEM_PREFIX,
@@ -286,6 +287,9 @@ fn member_problem(member: &MemberStatus) -> Option<String> {
         MemberState::Suspect => Some(format!("{id} does not answer")),
         MemberState::Down if member.generation > 0 => Some(format!("{id} is down")),
         MemberState::Unknown | MemberState::Down => Some(format!("{id} has not been seen yet")),
+        MemberState::Up if member.unsupported_release => {
+            Some(format!("{id} runs a flip before {OLDEST_PEER}, and has to be upgraded"))
+        }
         MemberState::Up | MemberState::Left if member.config_differs => {
             Some(format!("{id} runs another config"))
         }

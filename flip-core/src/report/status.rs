@@ -338,6 +338,9 @@ pub struct MemberStatus {
     /// True if it runs an older release than the answering server.
     #[serde(default)]
     pub older_release: bool,
+    /// True if that release is too old for the answering server, which then refuses edits.
+    #[serde(default)]
+    pub unsupported_release: bool,
     /// True while an operator keeps items away from it.
     pub drained: bool,
     /// The reasons for which it reports that it is unfit for items.

@@ -80,7 +80,7 @@ impl<'a> TrialSwitchover<'a> {
     }
 
     /// Returns the reasons against a switchover that lie in the servers. Each server has to be up
-    /// and not drained, run the same config and no older release, and report no problem with the
+    /// and not drained, run the same config, and report no problem with the
     /// selected systems.
     #[must_use]
     pub fn against_servers(&self) -> Vec<String> {
@@ -159,7 +159,6 @@ fn member_problem(member: &MemberStatus) -> Option<String> {
     let id = &member.id;
     match member.state {
         MemberState::Up if member.config_differs => Some(format!("{id} runs another config")),
-        MemberState::Up if member.older_release => Some(format!("{id} runs an older release of flip")),
         MemberState::Up if member.drained => Some(format!("{id} is drained: run `flip undrain {id}`")),
         MemberState::Up => None,
         MemberState::Left => Some(format!("flip is stopped on {id}")),

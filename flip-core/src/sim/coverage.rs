@@ -149,7 +149,6 @@ pub const NAMES: &[&str] = &[
     "scale: leases were renewed less often",
     "scale: one pull replaced the others",
     "scale: the probes of paths were skipped",
-    "scale: the search for older releases was put off",
     "scale: the search for stranded items was put off",
     "large library cluster: a job waited for a renewal",
     "large library cluster: a long batch announced load",

@@ -146,7 +146,6 @@ bugs! {
     CeilingNotRestored: "a restarted voter forgets the tokens that it has accepted (V11)",
     VoterLeavesAtOnce: "a removed voter stops before the others have a set without it (V13)",
     DownHookLies: "a `down` hook succeeds, and leaves its item running: each mode sees a second holder",
-    SetKeptBesideOlderRelease: "a server keeps its set although a member runs an older release (V17)",
 }
 
 thread_local! {

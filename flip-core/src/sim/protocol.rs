@@ -13,15 +13,13 @@ pub enum SimProtocol {
     /// The protocol that ships: a catalog, agreement on the voters, and fencing tokens.
     #[default]
     Agreement,
-    /// A catalog whose voters change as in 0.1.0 (rule R9), as during an upgrade from that release.
-    Legacy,
     /// No catalog, as in a program that gives its nodes their configs itself.
     FixedConfig,
 }
 
 impl SimProtocol {
     /// All protocols, beginning with the default.
-    pub const ALL: [Self; 3] = [Self::Agreement, Self::FixedConfig, Self::Legacy];
+    pub const ALL: [Self; 2] = [Self::Agreement, Self::FixedConfig];
 
     /// Returns the protocol under which these faults can happen.
     pub(super) fn for_faults<'a>(self, mut faults: impl Iterator<Item = &'a Fault>) -> Self {
@@ -36,10 +34,9 @@ impl SimProtocol {
 
     /// Returns what this selects instead of the protocol that the life cycle has prepared.
     pub(super) fn replace(self, shipped: Protocol) -> Protocol {
-        match (self, shipped) {
-            (Self::Legacy, Protocol::Agreement { catalog, local, .. }) => Protocol::Legacy { catalog, local },
-            (Self::FixedConfig, _) => Protocol::FixedConfig,
-            (Self::Agreement | Self::Legacy, shipped) => shipped,
+        match self {
+            Self::Agreement => shipped,
+            Self::FixedConfig => Protocol::FixedConfig,
         }
     }
 }
@@ -48,12 +45,7 @@ impl fmt::Display for SimProtocol {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Agreement => "agreement",
-            Self::Legacy => "legacy",
             Self::FixedConfig => "fixed-config",
         })
     }
 }
-
-/// Does nothing, because [`SimProtocol::Agreement`] is the default.
-#[cfg(feature = "sweeps")]
-pub fn use_agreement() {}

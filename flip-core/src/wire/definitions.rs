@@ -3,9 +3,6 @@
 
 use bincode::{Decode, Encode};
 
-/// The first feature version that reads them.
-pub(crate) const DEFINITION_VERSION: u16 = 9;
-
 /// The terms of a claim for one item's definition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct DefinitionTerms {

@@ -58,8 +58,6 @@ fn name(message: &Message) -> &'static str {
         Message::Entries(_) => "entries",
         Message::Kept(_) => "kept",
         Message::Exchange(_) => "exchange",
-        Message::Propose(_) => "propose",
-        Message::Accepted(_) => "accepted",
         Message::Piece(_) => "piece",
         Message::MorePieces(_) => "more_pieces",
         Message::Level(_) => "level",
@@ -186,8 +184,6 @@ fn samples() -> Vec<Message> {
             push: 3,
             asker: 1 << 40,
         }),
-        Message::Propose(ProposalRequest { electorate: 0xFEED_F00D, id: 70_000 }),
-        Message::Accepted(ProposalResponse { id: 70_000, refused: 2 }),
         Message::Piece(Fragment {
             id: 1 << 31,
             answers: 70_000,

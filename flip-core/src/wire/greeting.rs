@@ -2,8 +2,7 @@
 //! `node::discovery` uses it to find a second cluster with the same name and key.
 //!
 //! A greeting travels by TCP, in the encrypted frames of [`super::join`]. It begins with a prefix
-//! that is invalid in a join request and in a join response, so an older release that knows no
-//! greetings closes the connection.
+//! that is invalid in a join request and in a join response.
 //!
 //! A greeting may be a replay, so its receiver does no more than reply and greet the sender in
 //! return. A node acts only on a reply that repeats the nonce of its own greeting.

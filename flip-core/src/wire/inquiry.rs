@@ -7,8 +7,6 @@ use bincode::{Decode, Encode};
 use crate::base::codec;
 use crate::catalog::{CatalogEntry, CatalogKey, LamportStamp};
 
-/// The first feature version that answers an inquiry.
-pub(crate) const INQUIRY_VERSION: u16 = 7;
 /// The kind of an [`InquiryMessage`] in a datagram.
 pub(crate) const INQUIRY_KIND: u8 = 41;
 /// The kind of an [`InquiryMessage`] that is too long for a datagram.

@@ -1,20 +1,10 @@
-//! The messages about items that feature version 5 has added. Servers tell each other their
-//! *feature version*, so that each knows which messages the other reads. Older releases skip these
-//! messages.
+//! The messages about items.
 
 use bincode::{Decode, Encode};
 
 use super::message::ItemFact;
 use crate::base::codec;
 
-/// The first feature version that reads an [`ItemMessage`].
-pub(crate) const ITEM_MESSAGE_VERSION: u16 = 5;
-/// The first feature version that reads [`ItemMessage::ReleaseAll`].
-pub(crate) const RELEASE_ALL_VERSION: u16 = 7;
-/// The first feature version that knows the modes of items, and the system `services`.
-pub(crate) const ITEM_MODE_VERSION: u16 = 8;
-/// The first feature version that reads [`ItemMessage::ProbeQuestion`] and its answer.
-pub(crate) const RESOURCE_PROBE_VERSION: u16 = 9;
 /// The kind of an [`ItemMessage`] on the wire.
 pub(crate) const ITEM_MESSAGE_KIND: u8 = 40;
 

@@ -78,10 +78,6 @@ pub enum Message {
     Kept(EntriesAck),
     /// A page of a catalog, or a request for one; by TCP or in fragments.
     Exchange(CatalogExchange),
-    /// Asks a voter to accept a change of one vote.
-    Propose(ProposalRequest),
-    /// The answer to a proposal.
-    Accepted(ProposalResponse),
     /// A fragment of a message that is too long for one datagram.
     Piece(Fragment),
     /// Asks for more fragments of such a message.
@@ -119,8 +115,7 @@ impl Hello {
     pub(crate) const NONE: [u8; 8] = [0; 8];
 }
 
-/// The sender's feature version, so that a newer server writes nothing into the catalog that an
-/// older one cannot read. Releases up to a7e94e9 do not send it.
+/// The sender's feature version, which tells its release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FeatureVersion {
     /// As in [`FEATURE_VERSION`](crate::catalog::FEATURE_VERSION).
@@ -446,25 +441,6 @@ pub struct EntriesAck {
     pub runs: bool,
 }
 
-/// Announces a change of the voters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct ProposalRequest {
-    /// `Config::voters_hash` before the change.
-    pub electorate: u32,
-    /// The sender's number for the proposal.
-    pub id: u64,
-}
-
-/// A voter's answer to a proposal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct ProposalResponse {
-    /// From [`ProposalRequest::id`].
-    pub id: u64,
-    /// Zero if the voter accepts. Otherwise the reason: 1 if it has another list of voters, 2 if it
-    /// has accepted another proposal, 3 if it has just started.
-    pub refused: u8,
-}
-
 /// One step in the comparison of two catalogs, or entries that are too long for a datagram.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct CatalogExchange {
@@ -597,8 +573,7 @@ message_kinds! {
     25 => Entries, "entries";
     26 => Kept, "kept";
     27 => Exchange, "exchange";
-    28 => Propose, "propose";
-    29 => Accepted, "accepted";
+    // 28 and 29 were in use, and must not get another meaning.
     30 => Piece, "piece";
     31 => MorePieces, "more_pieces";
     32 => Hello, "hello";

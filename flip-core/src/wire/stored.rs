@@ -22,8 +22,8 @@ pub const MAX_FLAGS_FILE_LEN: usize = 64 << 20;
 pub enum StoredVoterState {
     /// Nothing: it is new, has lost its disk, or has none.
     Empty,
-    /// It last ran an older release, which changes its voters without such a state.
-    OlderRelease,
+    /// Nothing, because it last ran 0.1.0, whose voters are those that the config lists.
+    Listed,
     /// The bytes that were written last.
     Written(Vec<u8>),
 }

@@ -14,12 +14,6 @@ use super::message::{Claim, EntriesAck, RenewRequest};
 use crate::base::codec;
 use crate::base::voter_set::{ClusterFounding, DiskId, SetId, VoterSet};
 
-/// The first feature version at which servers agree on their voters.
-pub(crate) const AGREEMENT_VERSION: u16 = 4;
-/// The first feature version at which observers and abstainers give up their seats.
-pub(crate) const SEATING_VERSION: u16 = 6;
-/// The first feature version at which five members vote if none of them serves a system.
-pub(crate) const IDLE_SEATING_VERSION: u16 = 9;
 /// The kind of a [`VoterMessage`] on the wire.
 pub(crate) const VOTER_MESSAGE_KIND: u8 = 38;
 /// The kind of a [`MessagePart`] on the wire.
@@ -63,8 +57,7 @@ pub(crate) enum VoterMessage {
     /// The sender has given up this set in a split brain within its founding (V18). The set that it
     /// follows now would look like an ordinary successor.
     Yielded(VoterSet),
-    /// Like [`Self::Claim`], for items with a `stop_timeout` (R15). An older release cannot read
-    /// it, and so grants nothing.
+    /// Like [`Self::Claim`], for items with a `stop_timeout` (R15).
     ClaimWithStop(SetId, DiskId, Option<u64>, Claim, StopTerms),
     /// Follows each status of a member that has no state dir (V13).
     Stateless,
@@ -141,10 +134,9 @@ pub(crate) struct SetSummary {
 pub(crate) enum VoterSource<S> {
     /// It started without state and knows no set yet. It neither grants nor claims leases.
     Unfounded,
-    /// It takes them from the config, because the cluster has or had members of an older release
-    /// (rule R9 in `docs/internals/guarantees.md`). `abandoned` is the founding that it gave up for
-    /// those members.
-    Legacy { abandoned: Option<ClusterFounding> },
+    /// Like `Unfounded`, for a state that was stored while the config listed the voters (V17).
+    /// `abandoned` is the founding that the server had given up at that time.
+    Migrating { abandoned: Option<ClusterFounding> },
     /// It takes them from this set.
     Member(S),
 }
@@ -208,7 +200,7 @@ impl<S> VoterSource<S> {
     pub(crate) const fn set(&self) -> Option<&S> {
         match self {
             Self::Member(set) => Some(set),
-            Self::Unfounded | Self::Legacy { .. } => None,
+            Self::Unfounded | Self::Migrating { .. } => None,
         }
     }
 }
@@ -217,7 +209,7 @@ impl VoterSource<VoterSet> {
     pub(crate) const fn summary(&self) -> VoterSource<SetSummary> {
         match self {
             Self::Unfounded => VoterSource::Unfounded,
-            Self::Legacy { abandoned } => VoterSource::Legacy { abandoned: *abandoned },
+            Self::Migrating { abandoned } => VoterSource::Migrating { abandoned: *abandoned },
             Self::Member(set) => {
                 VoterSource::Member(SetSummary { id: set.id(), is_settled: set.is_settled() })
             }

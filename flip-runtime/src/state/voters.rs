@@ -51,7 +51,7 @@ impl StateDir {
         }
 
         let has_run_before = !generations.is_empty();
-        Ok(if has_run_before { StoredVoterState::OlderRelease } else { StoredVoterState::Empty })
+        Ok(if has_run_before { StoredVoterState::Listed } else { StoredVoterState::Empty })
     }
 }
 
@@ -77,7 +77,7 @@ mod tests {
             assert_eq!(flip_core::internal::stored::generation(&marked), Ok(2), "as older releases read it");
             state.write(name, b"3\n").unwrap();
         }
-        assert_eq!(start(4), StoredVoterState::OlderRelease);
+        assert_eq!(start(4), StoredVoterState::Listed);
         assert_eq!(start(5), StoredVoterState::Empty, "the outdated state must not come back");
     }
 }

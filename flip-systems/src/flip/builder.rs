@@ -148,9 +148,7 @@ impl Builder {
 
     /// Sets the value that was last passed to [`Program::store_voter_state`].
     ///
-    /// Without this call, a node with a catalog counts as a voter that has no disk. The exception
-    /// is a node that is given a stored [generation](Builder::generation): it makes all members
-    /// change their voters as older releases do, which is not safe during a partition.
+    /// Without this call, a node with a catalog counts as a voter that has no disk.
     #[must_use]
     pub fn voter_state(mut self, stored: StoredVoterState) -> Self {
         self.state.voter_state = Some(stored);

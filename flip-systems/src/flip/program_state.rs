@@ -1,14 +1,8 @@
 //! Turns the state of an earlier run, which a [`Program`](super::Program) has stored by itself,
 //! into the setup of a node. `Builder::start` uses this unless the node has a state dir.
 //!
-//! The *voter state* is what a server has stored about the voter set. Together with the catalog, it
-//! decides which protocol the node follows:
-//!
-//! | catalog | voter state | protocol |
-//! | --- | --- | --- |
-//! | yes | yes | `Agreement`: the voters agree on each change of their set |
-//! | yes | no | `Legacy`: the voters change as in 0.1.0, which is not safe in a partition |
-//! | no | any | `FixedConfig`: the config cannot be edited |
+//! With a catalog, the voters agree on each change of their set. A program that gives no *voter
+//! state* is a voter without a disk. Without a catalog, the config cannot be edited.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,25 +39,10 @@ impl ProgramState {
         flip_runtime::os::entropy(&mut seed)
             .map_err(|source| Error::Kernel { doing: "get random bytes", source })?;
 
-        // If the program has given no voter state, there are three cases:
-        //
-        // - It has given no generation either, so it stores nothing. It gets an empty voter state,
-        //   as a voter without a disk.
-        // - It stores its generation, so it expects to be the same voter after a restart. An empty
-        //   state would make it a new voter each time, so it gets none, and the legacy protocol.
-        // - The node belongs to a federation, whose servers are whole clusters. It gets none
-        //   either.
-        let is_diskless = self.generation.is_none() && !is_federation;
-        let voter_state = match self.voter_state {
-            None if is_diskless => Some(StoredVoterState::Empty),
-            given => given,
-        };
-        let protocol = match (self.catalog, voter_state) {
-            (Some((catalog, local)), Some(voter_state)) => {
-                Protocol::Agreement { catalog, local, voter_state }
-            }
-            (Some((catalog, local)), None) => Protocol::Legacy { catalog, local },
-            (None, _) => Protocol::FixedConfig,
+        let voter_state = self.voter_state.unwrap_or(StoredVoterState::Empty);
+        let protocol = match self.catalog {
+            Some((catalog, local)) => Protocol::Agreement { catalog, local, voter_state },
+            None => Protocol::FixedConfig,
         };
 
         Ok(NodeSetup {

@@ -20,7 +20,6 @@ use super::dry_run::DryRun;
 use super::errors::{describe_error, returned_reason};
 use super::handler::{item_arguments, main_arguments};
 use super::json;
-use super::library;
 use super::meter::StopReason;
 use super::script::{Script, Scripts};
 
@@ -51,15 +50,6 @@ impl<F: Fn(&str) -> Option<Arc<Script>> + Send + Sync> ScriptRules for RulesOf<F
 
     fn has_settings_section(&self, script: &str) -> bool {
         (*self.0)(script).is_some_and(|script| script.has_settings_section())
-    }
-
-    fn needs_built_in(&self, script: &str, built_in: &str) -> bool {
-        // A script that has not been loaded may be a built-in one that an edit names first.
-        let Some(found) = (*self.0)(script) else { return script == built_in };
-
-        let is_it = library::script(built_in).is_some_and(|it| Arc::ptr_eq(it, &found));
-        let file = format!("{}{built_in}", library::BUILT_IN_PREFIX);
-        is_it || found.modules.values().any(|module| module.file == file)
     }
 }
 

@@ -62,7 +62,7 @@ struct Cli {
     #[arg(long, group = "mode")]
     churn: bool,
     /// Runs the library and daemons as Kubernetes and an autoscaler do.
-    #[arg(long, group = "mode", conflicts_with_all = ["planted", "legacy", "fixed_config"])]
+    #[arg(long, group = "mode", conflicts_with_all = ["planted", "fixed_config"])]
     orchestrator: bool,
     /// Kills a server whenever a daemon says that the cluster would survive that.
     #[arg(long, group = "mode", conflicts_with = "planted")]
@@ -79,15 +79,9 @@ struct Cli {
     /// With --orchestrator: draws only these kinds of disruptions.
     #[arg(long, value_name = "KINDS", value_delimiter = ',', value_parser = disruption, requires = "orchestrator")]
     only: Vec<Disruption>,
-    /// The voters change as in 0.1.0 (rule R9). With --churn, that is known to fail.
-    #[arg(long, conflicts_with_all = ["admin", "planted"])]
-    legacy: bool,
     /// The nodes have no catalog, and are given whole configs.
-    #[arg(long, conflicts_with_all = ["admin", "planted", "churn", "legacy", "catalogs"])]
+    #[arg(long, conflicts_with_all = ["admin", "planted", "churn", "catalogs"])]
     fixed_config: bool,
-    /// The voters change by agreement. That is the default.
-    #[arg(long, conflicts_with_all = ["legacy", "fixed_config"])]
-    agreement: bool,
     /// Runs federations, whose servers are sites far from each other.
     #[arg(long)]
     sites: bool,
@@ -115,13 +109,7 @@ struct Cli {
 
 impl Cli {
     const fn protocol(&self) -> SimProtocol {
-        if self.legacy {
-            SimProtocol::Legacy
-        } else if self.fixed_config {
-            SimProtocol::FixedConfig
-        } else {
-            SimProtocol::Agreement
-        }
+        if self.fixed_config { SimProtocol::FixedConfig } else { SimProtocol::Agreement }
     }
 
     fn jobs(&self) -> usize {
@@ -211,7 +199,7 @@ fn simulate(cli: &Cli) -> anyhow::Result<(String, bool)> {
     } else if cli.churn && cli.planted {
         Ok(flip_sim::hunt_churn(cli.seeds, cli.jobs()))
     } else if cli.churn {
-        replay_or_sweep(cli, &Churn { is_legacy: cli.legacy })
+        replay_or_sweep(cli, &Churn)
     } else if cli.survival {
         replay_or_sweep(cli, &Week::Survival)
     } else if cli.story {

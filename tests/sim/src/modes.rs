@@ -127,17 +127,13 @@ impl Mode for World {
 }
 
 /// Clusters whose members come and go.
-pub struct Churn {
-    /// True if the voters change by rule R9.
-    pub is_legacy: bool,
-}
+pub struct Churn;
 
 impl Mode for Churn {
     type Case = ChurnCase;
 
     fn draw(&self, seed: u64) -> Option<ChurnCase> {
-        let case = ChurnCase::draw(seed);
-        Some(if self.is_legacy { case.under_legacy_rule() } else { case })
+        Some(ChurnCase::draw(seed))
     }
 
     fn run(&self, case: &ChurnCase, with_timeline: bool) -> Report {

@@ -34,7 +34,7 @@ pub fn hunt(bugs: &[Bug], seeds: u64, jobs: usize, corpus: &[Entry]) -> (String,
 #[must_use]
 pub fn hunt_churn(seeds: u64, jobs: usize) -> (String, bool) {
     hunt_each(ChurnBug::ALL, jobs, |bug| {
-        let mode = Churn { is_legacy: false };
+        let mode = Churn;
         let directed = (1..=DIRECTED_CHURN_SEEDS).flat_map(ChurnCase::directed);
         let directed = directed.map(|case| (case, "a directed case".to_owned()));
         let drawn = (1..=seeds).map(|seed| (ChurnCase::draw(seed), format!("{seed} seeds")));

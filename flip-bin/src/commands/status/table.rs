@@ -282,6 +282,7 @@ mod tests {
             retired: false,
             config_differs: false,
             older_release: false,
+            unsupported_release: false,
             inactive: Vec::new(),
             facts: Default::default(),
             troubles: Default::default(),

@@ -129,7 +129,7 @@ impl StoredSiteState {
     pub fn voter_state(&self) -> StoredVoterState {
         match &self.voters {
             Some(voters) => voters.decode().map_or(StoredVoterState::Empty, StoredVoterState::Written),
-            None => StoredVoterState::OlderRelease,
+            None => StoredVoterState::Listed,
         }
     }
 
@@ -185,7 +185,7 @@ mod tests {
         let site = serde_json::to_value(SiteMembership::Member).unwrap();
         let older = serde_json::json!({ "site": site, "generation": 7, "lease_ms": 15000 });
         let mut stored: StoredSiteState = serde_json::from_value(older).unwrap();
-        assert_eq!(stored.voter_state(), StoredVoterState::OlderRelease);
+        assert_eq!(stored.voter_state(), StoredVoterState::Listed);
 
         stored.reset_voter_state();
         let text = serde_json::to_string(&stored).unwrap();

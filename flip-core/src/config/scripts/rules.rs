@@ -15,7 +15,4 @@ pub trait ScriptRules: fmt::Debug + RefUnwindSafe + Send + Sync {
 
     /// Returns whether a script of this name reads the object `config.NAME`.
     fn has_settings_section(&self, script: &str) -> bool;
-
-    /// Returns whether the script of this name is a certain built-in one, or extends it.
-    fn needs_built_in(&self, script: &str, built_in: &str) -> bool;
 }

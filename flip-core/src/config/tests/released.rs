@@ -2,11 +2,9 @@
 //! that each release computed, the `content_hash` and the `voters_hash`.
 
 use super::*;
-use crate::config::DigestFormat;
 use crate::config::{Config, NamedScript, ScriptFileStatus};
 
 const OF_98C8019: &str = include_str!("../testdata/released/98c8019.txt");
-const OF_A7E94E9: &str = include_str!("../testdata/released/a7e94e9.txt");
 
 /// Returns the configs of a release whose digests are others now.
 fn other_digests(released: &str, digest: fn(&Config) -> u64) -> Vec<&str> {
@@ -22,18 +20,7 @@ fn other_digests(released: &str, digest: fn(&Config) -> u64) -> Vec<&str> {
 
 #[test]
 fn every_release_has_the_same_digests() {
-    let of_a7e94e9 = |config: &Config| config.content_hash_in_format(DigestFormat::A7e94e9);
     assert_eq!(other_digests(OF_98C8019, Config::content_hash), [""; 0]);
-    assert_eq!(other_digests(OF_A7E94E9, of_a7e94e9), [""; 0]);
-}
-
-/// That release counts two defaults. Everything else is equal, so a cluster needs its form only for
-/// configs like these.
-#[test]
-fn only_defaults_need_another_digest_for_a7e94e9() {
-    for text in other_digests(OF_A7E94E9, Config::content_hash) {
-        assert!(text.contains(r#""role": "primary""#) || text.contains(r#""lease": "#), "{text}");
-    }
 }
 
 /// Earlier releases passed keys with these names to scripts as settings.

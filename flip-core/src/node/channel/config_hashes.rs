@@ -1,7 +1,7 @@
 //! The content hash of the node's config, in each format that a server may use.
 //!
-//! The summed format costs next to nothing, so it is computed for each config. The formats of
-//! earlier releases take a pass over all items, and are computed only when such a server needs one.
+//! The summed format costs next to nothing, so it is computed for each config. The listed
+//! one takes a pass over all items, and is computed only when a server needs it.
 
 use std::sync::{Arc, OnceLock};
 
@@ -12,13 +12,12 @@ pub(crate) struct ContentHashes {
     wanted: Arc<Config>,
     summed: u64,
     listed: OnceLock<u64>,
-    of_a7e94e9: OnceLock<u64>,
 }
 
 impl ContentHashes {
     pub(crate) fn new(wanted: Arc<Config>) -> Self {
         let summed = wanted.content_hash_in_format(DigestFormat::Summed);
-        Self { wanted, summed, listed: OnceLock::new(), of_a7e94e9: OnceLock::new() }
+        Self { wanted, summed, listed: OnceLock::new() }
     }
 
     /// Switches to another config, unless it is the present one.
@@ -28,23 +27,14 @@ impl ContentHashes {
         }
     }
 
-    /// Makes the node act like a release that has only one format.
-    #[cfg(test)]
-    pub(crate) fn know_only(&mut self, format: DigestFormat) {
-        let hash = self.in_format(format);
-        (self.summed, self.listed, self.of_a7e94e9) = (hash, hash.into(), hash.into());
-    }
-
     pub(crate) const fn summed(&self) -> u64 {
         self.summed
     }
 
     pub(crate) fn in_format(&self, format: DigestFormat) -> u64 {
-        let cache = match format {
-            DigestFormat::Summed => return self.summed,
-            DigestFormat::Listed => &self.listed,
-            DigestFormat::A7e94e9 => &self.of_a7e94e9,
-        };
-        *cache.get_or_init(|| self.wanted.content_hash_in_format(format))
+        match format {
+            DigestFormat::Summed => self.summed,
+            DigestFormat::Listed => *self.listed.get_or_init(|| self.wanted.content_hash_in_format(format)),
+        }
     }
 }

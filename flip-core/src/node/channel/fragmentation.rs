@@ -10,8 +10,7 @@
 //!         ◀── empty range: all received ──
 //! ```
 //!
-//! The receiver sets the pace, so that a list of 100,000 items floods nobody. An older server
-//! ignores fragments, but it still gets the message by stream if one works.
+//! The receiver sets the pace, so that a list of 100,000 items floods nobody.
 
 mod reassembly;
 mod sending;

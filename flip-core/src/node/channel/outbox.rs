@@ -47,7 +47,7 @@ impl Ctx {
         self.send_encoded(to, message.kind(), |body| message.encode(body));
     }
 
-    /// Queues an `ItemMessage`. Servers of older releases (below feature version 5) skip it.
+    /// Queues an `ItemMessage`.
     pub(crate) fn send_item_message(&mut self, to: usize, message: &ItemMessage) {
         self.send_content(to, ITEM_MESSAGE_KIND, &message.encode());
     }

@@ -8,40 +8,30 @@
 //!
 //! After a change, the *former* set counts too, until the new one is settled.
 //!
-//! A node without any set is either *unfounded* (it waits for the first set) or *legacy* (the
-//! config lists the voters, because a member runs an older release).
+//! A node with a catalog and no set is *unfounded*: it waits for the first set, and nobody grants
+//! leases meanwhile. A node without a catalog takes no part in the agreement. Its voters are those
+//! that its config lists (rule R9).
 //!
 //! Rule R9 is in `docs/internals/guarantees.md`, and rule V3 in `rules::voters`.
 
-mod rule;
-
-use self::rule::LegacyVoters;
 use crate::base::quorum::majority;
 use crate::base::sorted_map::SortedMap;
 use crate::base::voter_set::{DiskId, SetId, Voter, VoterSet, names};
-use crate::catalog::FEATURE_VERSION;
 use crate::config::{Config, Server};
 use crate::node::channel::ctx::Ctx;
-use crate::wire::definitions::DEFINITION_VERSION;
-use crate::wire::voters::{VoterMessage, VoterSource};
+use crate::wire::voters::VoterMessage;
 
 /// The voters that a node counts.
 #[derive(Debug)]
 pub(crate) struct ActiveVoters {
     /// This server's disk; none in a node that takes no part in the agreement.
     pub(crate) disk: Option<DiskId>,
-    /// The agreed set, or whether this node is unfounded or legacy.
-    pub(crate) source: VoterSource<VoterSet>,
+    set: Option<VoterSet>,
     /// The servers that are asked for leases, each with the disk that has to answer.
     pub(crate) granters: SortedMap<usize, DiskId>,
     pub(crate) current: VoterPositions,
     /// The voters of the former set, until the current one is settled.
     pub(crate) former: Option<VoterPositions>,
-    /// True if this server has accepted a proposal in Paxos. Without a set, that is a proposal for
-    /// the first set, which may have been chosen already.
-    pub(crate) has_accepted_proposal: bool,
-    /// Present while the config lists the voters.
-    pub(crate) legacy: Option<LegacyVoters>,
 }
 
 /// The voters of one set.
@@ -57,42 +47,24 @@ pub(crate) struct VoterPositions {
 
 impl Default for ActiveVoters {
     fn default() -> Self {
-        Self::new(None, VoterSource::Legacy { abandoned: None })
+        Self::new(None, None)
     }
 }
 
 impl ActiveVoters {
     /// Returns voters without positions. [`Self::apply_to`] finds them.
-    pub(crate) fn new(disk: Option<DiskId>, source: VoterSource<VoterSet>) -> Self {
+    pub(crate) fn new(disk: Option<DiskId>, set: Option<VoterSet>) -> Self {
         let current = VoterPositions { majority: 1, ..VoterPositions::default() };
-        let legacy = matches!(source, VoterSource::Legacy { .. }).then(LegacyVoters::default);
-        Self {
-            disk,
-            source,
-            legacy,
-            granters: SortedMap::new(),
-            current,
-            former: None,
-            has_accepted_proposal: false,
-        }
+        Self { disk, set, granters: SortedMap::new(), current, former: None }
+    }
+
+    /// Returns whether the voters change by their own agreement, and not with the config.
+    pub(crate) const fn is_agreed(&self) -> bool {
+        self.disk.is_some()
     }
 
     pub(crate) const fn is_unfounded(&self) -> bool {
-        matches!(self.source, VoterSource::Unfounded)
-    }
-
-    /// Returns whether this server may consent to a change of the voters that the config lists.
-    /// After it has accepted a proposal it may not, because a voter set may have replaced that list
-    /// already.
-    pub(crate) const fn may_consent(&self) -> bool {
-        self.legacy.is_some() && !self.has_accepted_proposal
-    }
-
-    /// Returns the *feature version* that this node announces, which tells the others which
-    /// messages it reads. A node that takes no part in the agreement announces the last version
-    /// before the agreement was added.
-    pub(crate) const fn feature_version(&self) -> u16 {
-        if self.disk.is_some() { DEFINITION_VERSION } else { FEATURE_VERSION }
+        self.is_agreed() && self.set.is_none()
     }
 
     /// Returns the set and the disk that a claim to a server has to name.
@@ -101,13 +73,13 @@ impl ActiveVoters {
     }
 
     pub(crate) const fn set(&self) -> Option<&VoterSet> {
-        self.source.set()
+        self.set.as_ref()
     }
 
     /// Replaces the voters of a config by those of the set. A voter that the config does not name
     /// is added as a retired server, so that it gets no items, but this node can talk to it.
     pub(crate) fn apply_to(&mut self, config: &mut Config) {
-        let VoterSource::Member(set) = &self.source else { return };
+        let Some(set) = &self.set else { return };
         for voter in set.all_voters() {
             add_retired(config, voter);
         }
@@ -202,6 +174,23 @@ fn add_retired(config: &mut Config, voter: &Voter) {
 }
 
 impl Ctx {
+    /// Returns the servers that are asked for leases.
+    pub(crate) fn lease_granters(&self) -> Vec<usize> {
+        if self.voting.is_agreed() {
+            self.voting.granters.keys().copied().collect()
+        } else {
+            self.config.voters.clone()
+        }
+    }
+
+    pub(crate) fn grants_leases(&self, server: usize) -> bool {
+        if self.voting.is_agreed() {
+            self.voting.granters.contains_key(&server)
+        } else {
+            self.config.voters.binary_search(&server).is_ok()
+        }
+    }
+
     /// Queues a message of the agreement on the voters, like [`Ctx::send`]. The receiver may be any
     /// server.
     pub(crate) fn send_to_voter(&mut self, to: usize, message: &VoterMessage) {
@@ -221,8 +210,8 @@ mod tests {
     #[test]
     fn a_server_with_a_new_disk_grants_itself_no_lease() {
         for (own, granters) in [(disk('b'), vec![0, 1, 2]), (disk('B'), vec![0, 2])] {
-            let mut voting = ActiveVoters::new(Some(own), VoterSource::Member(set("abc")));
-            voting.apply_to(&mut testing::config("abc", "b").into());
+            let mut voting = ActiveVoters::new(Some(own), Some(set("abc")));
+            voting.apply_to(&mut testing::config("abc", "b"));
             assert_eq!(Vec::from_iter(voting.granters.keys().copied()), granters);
             assert_eq!(voting.current.granters, granters);
             assert_eq!((voting.current.servers, voting.current.majority), (vec![0, 1, 2], 2));

@@ -36,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a force may wait in all, besides the time that it takes to notice a lost quorum.
-const FORCE_TIMEOUT: Duration = limits::PROPOSAL_TTL;
+const FORCE_TIMEOUT: Duration = limits::INTERNAL_EDIT_TIMEOUT;
 
 #[derive(Default)]
 pub(super) struct Gate {

@@ -405,7 +405,7 @@ fn prover_to_greet(parts: &ClusterParts<'_>) -> Option<SocketAddr> {
 }
 
 /// Returns whether this node looks for other clusters. It does not while it leaves, or while it
-/// takes its voters from the config because of an older release (V17).
+/// is migrating (V17).
 fn may_merge(parts: &ClusterParts<'_>) -> bool {
-    parts.base.members.leaving.is_none() && !parts.voters.is_legacy()
+    parts.base.members.leaving.is_none() && !parts.voters.is_migrating()
 }

@@ -144,10 +144,6 @@ impl Observer<'_> {
 
         match fitness {
             Fitness::Fit => {}
-            // Only an older release counts that as unfit.
-            Fitness::Young | Fitness::Unproven if fault == Some(FaultKind::Notify) => {
-                obstacles.push(PlacementObstacle::Preparing { for_ms: None });
-            }
             Fitness::Young | Fitness::Unproven => {
                 obstacles.push(PlacementObstacle::Unproven { returns_in_ms });
             }

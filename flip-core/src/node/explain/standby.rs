@@ -110,7 +110,7 @@ impl Observer<'_> {
                 !self.base.gossip.must_release_all(&self.base.cx, &self.base.members, server)
             }
             // A daemon reports a problem for all that fails but a role, such as a missing program.
-            // Of an older release, nothing more is known.
+            // Nothing more is known.
             Some(FaultKind::Role | FaultKind::Unknown) => {
                 self.base.cx.config.item_checks(at).any(Check::tests_a_role)
                     && self.reported_problem(at, server).is_none()

@@ -117,6 +117,7 @@ impl Observer<'_> {
             retired: spec.retired,
             config_differs: members.servers_with_reported_skew().any(|other| other == server),
             older_release: members.runs_older_release(cx, server),
+            unsupported_release: members.is_unsupported(cx, server),
             drained: gossip.is_drained(cx, server),
             inactive: gossip.inactive_reasons(members, server),
             facts,

@@ -5,9 +5,6 @@
 //! previous version. Three things show a loss: a gap before a delta, a version that comes without
 //! its list of items, and the sequence number in a ping or a pong. This node then sends
 //! `FactsWanted`, with backoff, until the facts are there.
-//!
-//! An older release cannot answer that request with a long list, so this node exchanges the whole
-//! state with it instead.
 
 use std::time::Duration;
 
@@ -87,10 +84,7 @@ impl Gossip {
             .max(MIN_REQUEST_BACKOFF + members.expected_round_trip(cx, server))
             .min(MAX_REQUEST_BACKOFF);
 
-        // A server that does not read item messages runs an older release (see the module's doc).
-        if !members.reads_item_messages(server) {
-            self.request_state(cx, members, server);
-        } else if self.earliest_request(server, backoff) <= cx.now {
+        if self.earliest_request(server, backoff) <= cx.now {
             self.request_facts(cx, server);
         }
         cx.timers.set_earlier(NodeTimer::MissingFacts, cx.now + backoff);

@@ -364,7 +364,7 @@ impl FlagStore {
     pub(crate) fn digest(&self, cx: &Ctx) -> u64 {
         let mut hasher = blake3::Hasher::new_derive_key("flip marks v1");
         for (FlagSubject { server, item }, FlagValue { version, set }) in &self.by_subject {
-            // Servers forget a removed item at different times, and older releases at once.
+            // Servers forget a removed item at different times.
             if !set && item.is_some_and(|item| cx.find_item(ItemId(item)).is_none()) {
                 continue;
             }

@@ -44,7 +44,7 @@ impl Gossip {
         let deltas: Vec<_> = deltas.into_iter().map(ItemMessage::Delta).collect();
         let whole = Message::Facts(self.own_facts_for_datagram(cx));
         for server in members.up_others(cx) {
-            if deltas.is_empty() || !members.reads_item_messages(server) {
+            if deltas.is_empty() {
                 cx.send(server, &whole);
                 continue;
             }
@@ -87,8 +87,7 @@ impl Gossip {
         let whole = Message::Facts(facts);
 
         for server in members.up_others(cx) {
-            let is_version_enough = cx.is_large_cluster() && members.reads_item_messages(server);
-            cx.send(server, if is_version_enough { &version } else { &whole });
+            cx.send(server, if cx.is_large_cluster() { &version } else { &whole });
         }
         self.schedule_repetition(cx, members);
     }
@@ -111,10 +110,10 @@ impl Gossip {
     }
 
     /// Answers a request for this node's facts.
-    pub(crate) fn on_facts_wanted(&mut self, cx: &mut Ctx, members: &Membership, from: usize) {
+    pub(crate) fn on_facts_wanted(&mut self, cx: &mut Ctx, from: usize) {
         let me = cx.config.me;
         let fits = self.own_facts_for_datagram(cx).held.is_some();
-        if fits || !members.reads_item_messages(from) {
+        if fits {
             return self.send_facts(cx, from);
         }
 

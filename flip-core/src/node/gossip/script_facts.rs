@@ -20,7 +20,7 @@ use crate::report::status::PROBLEMS_FACT;
 use crate::wire::message::{MemberId, Message, ScriptFacts};
 
 /// The form of [`ServerScriptFacts::lacks_quorum`] and [`ServerScriptFacts::silent_witness`] on the
-/// wire. As facts, older releases pass them on.
+/// wire.
 const NO_QUORUM_FACT: &str = "flip/no-quorum";
 const SILENT_WITNESS_FACT: &str = "flip/silent-witness";
 

@@ -79,21 +79,18 @@ impl LowerLayers {
     pub(crate) fn balancers(&self) -> impl Iterator<Item = usize> {
         let Self { cx, members, gossip, .. } = self;
         cx.config.voters.iter().copied().filter(|voter| {
-            // This node needs a disk for that, and another voter needs a release that supports it.
-            let can_balance = if *voter == cx.config.me {
-                cx.voting.disk.is_some()
-            } else {
-                members.view.is_up(*voter) && members.reads_item_messages(*voter)
-            };
-            can_balance && !gossip.is_departing(cx, members, *voter)
+            let is_up = *voter == cx.config.me || members.view.is_up(*voter);
+            is_up && !gossip.is_departing(cx, members, *voter)
         })
     }
 
-    /// Returns whether some voter is one of [`Self::balancers`], or has just come up and may be
-    /// one.
+    /// Returns whether some voter is one of [`Self::balancers`], or may still come up as one.
     pub(crate) fn expects_balancer(&self) -> bool {
         self.balancers().next().is_some()
-            || self.cx.other_voters().any(|voter| self.members.awaits_feature_version(voter))
+            || self
+                .cx
+                .other_voters()
+                .any(|voter| !self.members.is_gone(voter) && !self.members.view.is_up(voter))
     }
 
     /// Ends the handling of one input of the node, such as a datagram or a timer, and sends the

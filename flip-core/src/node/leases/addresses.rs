@@ -13,8 +13,7 @@
 //! under one item at a time. Because the claim itself names the addresses, this works even if two
 //! claimants and the voter all run different configs, or restart.
 //!
-//! An older release (a547dcd) skips the address entries as unknown items, and sends none. For its
-//! claims, the voter takes the addresses from its own config.
+//! For a claim without address entries, the voter takes the addresses from its own config.
 //!
 //! `former_leases` covers an address that moves to an item without a lease.
 

@@ -22,7 +22,7 @@ use crate::base::quorum::majority;
 use crate::base::time::Time;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::addresses::{ClaimDatagram, ItemClaim};
-use crate::node::leases::definitions::{ClaimedDefinition, reads_definitions};
+use crate::node::leases::definitions::ClaimedDefinition;
 use crate::node::leases::{FAST_RETRY_INTERVAL, NodeLeases, PendingClaim};
 use crate::node::membership::Membership;
 use crate::rules::lease::{ClaimDecision, ClaimResponse};
@@ -44,7 +44,7 @@ impl NodeLeases {
     /// Sends the claims that are due to the voters that have not granted them, and all claims to
     /// voters that disagreed with a renewal.
     pub(crate) fn send_claims(&mut self, cx: &mut Ctx, members: &Membership) {
-        self.count_clearances(cx, members);
+        self.count_clearances(cx);
         let due = self.take_due_claims(cx);
         self.propose_token(cx, &due);
 
@@ -65,16 +65,16 @@ impl NodeLeases {
                 .filter(|position| {
                     !self.holder.has(voter, *position)
                         || self.tokens[*position].lacks_vote_of(voter, cx.now)
-                        || self.lacks_definition_vote(cx, members, (voter, *position))
+                        || self.lacks_definition_vote(cx, (voter, *position))
                 })
                 .collect();
             self.claim_from(cx, members, voter, &not_granted);
         }
 
-        let mut up_voters = cx.voter_rule().counted_granters(&cx.config);
+        let mut up_voters = cx.lease_granters();
         up_voters.retain(|voter| *voter == cx.config.me || members.view.is_up(*voter));
         for position in &due {
-            self.complete_or_slow_down(cx, members, &up_voters, *position);
+            self.complete_or_slow_down(cx, &up_voters, *position);
         }
 
         // A batch that only a minority has got waits for no answer.
@@ -202,7 +202,7 @@ impl NodeLeases {
             items.retain(|position| self.tokens[*position].proposed.is_some());
         }
 
-        let datagrams = self.claim_datagrams(cx, &items, reads_definitions(cx, members, voter));
+        let datagrams = self.claim_datagrams(cx, &items, cx.voting.set().is_some());
         if datagrams.is_empty() {
             return;
         }
@@ -224,7 +224,7 @@ impl NodeLeases {
                 };
                 cx.send_to_voter(voter, &message);
             } else {
-                // This is the format of release 0.1.0, which has no tokens.
+                // A node without a catalog has no voter set, and no tokens.
                 cx.send(voter, &Message::Claim(claim));
             }
         }
@@ -291,15 +291,14 @@ impl NodeLeases {
     ///
     /// Fast retries keep their pace. The quorum may include the former holder, which is about to
     /// stop, while another voter has got the claim before that server's release.
-    fn complete_or_slow_down(&mut self, cx: &Ctx, members: &Membership, voters: &[usize], position: usize) {
+    fn complete_or_slow_down(&mut self, cx: &Ctx, voters: &[usize], position: usize) {
         let is_leased = self.has_token(cx, position) && self.holder.deadline(position) > Some(cx.now);
         if !is_leased {
             return;
         }
 
-        let has_answered = |voter| {
-            self.holder.has(voter, position) && !self.lacks_definition_vote(cx, members, (voter, position))
-        };
+        let has_answered =
+            |voter| self.holder.has(voter, position) && !self.lacks_definition_vote(cx, (voter, position));
         if voters.iter().copied().all(has_answered)
             && !self.awaits_clearance(cx, cx.item_index.item(position))
         {

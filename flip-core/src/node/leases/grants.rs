@@ -40,7 +40,7 @@ pub(crate) struct ClaimTerms {
 }
 
 impl NodeLeases {
-    /// Handles a claim in the format of release 0.1.0. Such a claim counts only if its
+    /// Handles a claim among nodes without a catalog. Such a claim counts only if its
     /// `electorate`, the hash of the claimant's list of voters, equals this node's.
     pub(crate) fn on_claim(&mut self, cx: &mut Ctx, members: &mut Membership, from: usize, claim: &Claim) {
         if claim.electorate != cx.voters_hash {

@@ -32,7 +32,7 @@ impl NodeLeases {
         let position = cx.item_index.at(at);
         // Normally the voters have agreed on a voter set, and each lease has a fencing token, which
         // they confirm. Grants then count only from that confirmation until they first lapse, which
-        // is the time that `held_until` returns. Beside older releases there is no such set and no
+        // is the time that `held_until` returns. Without a catalog there is no such set and no
         // token, and the grants alone count.
         let grants_count = match self.held_until(position) {
             Some(end) => cx.now < end,

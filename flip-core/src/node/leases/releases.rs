@@ -14,9 +14,8 @@ use crate::base::id::ItemId;
 use crate::base::limits;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::NodeLeases;
-use crate::node::membership::Membership;
 use crate::rules::lease::ClaimEpoch;
-use crate::wire::items::{ItemMessage, RELEASE_ALL_VERSION};
+use crate::wire::items::ItemMessage;
 use crate::wire::message::{LeaseRelease, Message};
 
 /// The counter for an item that was not claimed, because it needs no lease.
@@ -96,14 +95,8 @@ impl NodeLeases {
 
     /// Replaces several datagrams of releases by one message, if this node has no claim left. A
     /// claim ends only after its item is down, so all items are (R8).
-    pub(crate) fn combine_releases(&mut self, cx: &Ctx, members: &Membership) {
+    pub(crate) fn combine_releases(&mut self) {
         if self.holder.count() > 0 || self.pending_releases.len() < 2 {
-            return;
-        }
-        let is_read = |voter: &usize| {
-            *voter == cx.config.me || members.has_feature_version(*voter, RELEASE_ALL_VERSION)
-        };
-        if !cx.lease_granters().iter().all(is_read) {
             return;
         }
 

@@ -29,9 +29,6 @@ use crate::node::membership::Membership;
 use crate::wire::message::{Message, RenewRequest, RenewResponse};
 use crate::wire::voters::VoterMessage;
 
-/// The first feature version that expects to be skipped by a round.
-const ROUNDS_VERSION: u16 = 7;
-
 /// Shortest pause between two renewals, unless the lease is too short for it.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -47,7 +44,7 @@ impl NodeLeases {
         members: &Membership,
         voters: impl Iterator<Item = usize> + Clone,
     ) {
-        if self.next_round(cx, members).is_some_and(|due| due <= cx.now) {
+        if self.next_round(cx).is_some_and(|due| due <= cx.now) {
             self.send_round(cx, members, voters.clone());
         }
         if !voters.clone().any(|voter| self.next_renewal(cx, members, voter).is_some_and(|due| due <= cx.now))
@@ -60,22 +57,14 @@ impl NodeLeases {
         let interval = self.renewal_interval(cx);
         let early = if cx.is_large_cluster() { Duration::ZERO } else { interval / 2 };
         for voter in voters {
-            if self.is_renewal_due(
-                cx,
-                members,
-                voter,
-                self.renewal_pause(cx, members, voter, interval - early),
-            ) {
+            if self.is_renewal_due(cx, members, voter, self.renewal_pause(cx, voter, interval - early)) {
                 self.send_renewal(cx, voter);
             }
         }
     }
 
     /// Returns when the next round is due; none unless this node renews in rounds.
-    pub(crate) fn next_round(&self, cx: &Ctx, members: &Membership) -> Option<Time> {
-        // A voter of an older release suspects a holder that skips it.
-        let may_skip_voters =
-            || cx.other_voters().all(|voter| members.has_feature_version(voter, ROUNDS_VERSION));
+    pub(crate) fn next_round(&self, cx: &Ctx) -> Option<Time> {
         let is_at_rest = self.holder.count() > 0
             && self.pending_claims.is_empty()
             && self.shared.detached().is_empty()
@@ -83,7 +72,7 @@ impl NodeLeases {
             && !self.is_busy(cx.now);
 
         let last_extended = self.shared.until() - self.lease;
-        (self.has_heartbeat && is_at_rest && may_skip_voters())
+        (self.has_heartbeat && is_at_rest)
             .then(|| last_extended.max(self.last_round) + self.renewal_interval(cx))
     }
 
@@ -99,9 +88,9 @@ impl NodeLeases {
 
     /// Returns how long after its last renewal a voter gets one outside of a round. That is `usual`
     /// unless the rounds do their job.
-    fn renewal_pause(&self, cx: &Ctx, members: &Membership, voter: usize, usual: Duration) -> Duration {
+    fn renewal_pause(&self, cx: &Ctx, voter: usize, usual: Duration) -> Duration {
         let sent = self.renewals.get(&voter).and_then(|renewal| renewal.sent);
-        let (Some(sent), Some(_)) = (sent, self.next_round(cx, members)) else { return usual };
+        let (Some(sent), Some(_)) = (sent, self.next_round(cx)) else { return usual };
 
         let interval = self.renewal_interval(cx);
         let timeout = self.tick_interval().max(2 * self.quorum_round_trip(cx)).min(self.lease / 8);
@@ -115,12 +104,7 @@ impl NodeLeases {
 
     /// Returns when a voter gets its next renewal at the latest; none if there is nothing to renew.
     pub(crate) fn next_renewal(&self, cx: &Ctx, members: &Membership, voter: usize) -> Option<Time> {
-        self.renewal_after(
-            cx,
-            members,
-            voter,
-            self.renewal_pause(cx, members, voter, self.renewal_interval(cx)),
-        )
+        self.renewal_after(cx, members, voter, self.renewal_pause(cx, voter, self.renewal_interval(cx)))
     }
 
     /// Returns when a voter gets its next renewal: `pause` after the newest one, or sooner if the
@@ -134,13 +118,7 @@ impl NodeLeases {
             Some(since) if retries_soon => self.repetition_due(cx, renewal, since).min(sent + pause),
             _ => sent + pause,
         });
-
-        // A voter of an older release refuses a renewal whose digest lacks grants that are still on
-        // their way. So unanswered claims postpone the renewal, but by at most two ticks, however
-        // often the claims are repeated.
-        let claims_sent_at = renewal.claims_sent_at.map(|sent| due.map_or(sent, |due| due.min(sent)));
-        let postponed = claims_sent_at.map(|sent| sent + 2 * self.tick_interval());
-        Some(due.max(postponed).unwrap_or(Time::ZERO))
+        Some(due.unwrap_or(Time::ZERO))
     }
 
     /// Returns when a renewal is repeated that has had no answer `since` then. The first repetition
@@ -188,7 +166,7 @@ impl NodeLeases {
             digest,
         };
         // If the servers have agreed on a voter set, the renewal names that set and the id of the
-        // voter's disk. Otherwise it has the format of release 0.1.0 (see `on_renew`).
+        // voter's disk. Otherwise it names the listed voters (see `on_renew`).
         match cx.voting.claim_target(voter) {
             Some((set, disk)) => cx.send_to_voter(voter, &VoterMessage::Renew(set, disk, renew)),
             None => cx.send(voter, &Message::Renew(renew)),
@@ -222,7 +200,7 @@ impl NodeLeases {
         }
     }
 
-    /// Handles a renewal in the format of release 0.1.0, as a voter. It counts only if its
+    /// Handles a renewal among nodes without a catalog, as a voter. It counts only if its
     /// `electorate`, the hash of the holder's list of voters, equals this node's.
     pub(crate) fn on_renew(
         &mut self,

@@ -16,7 +16,6 @@ use crate::base::time::Time;
 use crate::config::{IsolationPolicy, ItemMode};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::addresses::ItemClaim;
-use crate::node::leases::definitions::reads_definitions;
 use crate::node::leases::{NodeLeases, STOP_POLL_INTERVAL};
 use crate::node::membership::Membership;
 use crate::wire::definitions::StoppedItems;
@@ -119,22 +118,16 @@ impl NodeLeases {
             }
         }
 
-        self.count_stop_answers(cx, members);
+        self.count_stop_answers(cx);
         if self.stop_checks.open().next().is_some() {
             let pause = if members.has_quorum { STOP_POLL_INTERVAL } else { MIN_ANSWER_TTL };
             cx.timers.set(NodeTimer::StopChecks, cx.now + pause);
         }
     }
 
-    pub(crate) fn on_stop_answer(
-        &mut self,
-        cx: &mut Ctx,
-        members: &Membership,
-        voter: usize,
-        answer: &StoppedItems,
-    ) {
+    pub(crate) fn on_stop_answer(&mut self, cx: &mut Ctx, voter: usize, answer: &StoppedItems) {
         self.record_stop_answer(cx, voter, answer);
-        self.count_stop_answers(cx, members);
+        self.count_stop_answers(cx);
     }
 
     fn record_stop_answer(&mut self, cx: &Ctx, voter: usize, answer: &StoppedItems) {
@@ -149,21 +142,15 @@ impl NodeLeases {
         }
     }
 
-    fn count_stop_answers(&mut self, cx: &mut Ctx, members: &Membership) {
-        let (granters, ttl) = (cx.lease_granters(), cx.config.lease.max(MIN_ANSWER_TTL));
-        let is_old = |voter| !reads_definitions(cx, members, voter);
-        let is_up = |voter| voter == cx.config.me || members.view.is_up(voter);
+    fn count_stop_answers(&mut self, cx: &mut Ctx) {
+        let ttl = cx.config.lease.max(MIN_ANSWER_TTL);
 
         for check in self.stop_checks.0.values_mut() {
             let StopCheck::Asking { answers, .. } = check else { continue };
             let agrees =
                 |voter| answers.get(&cx.hash_of(voter)).is_some_and(|sent| cx.now.since(*sent) < ttl);
-            // A voter of an older release cannot answer. It agrees with all others that are up.
-            let do_all_agree =
-                granters.iter().all(|voter| is_old(*voter) || !is_up(*voter) || agrees(*voter));
-            let counts = |voter| agrees(voter) || (is_old(voter) && do_all_agree);
 
-            if !cx.voting.is_unfounded() && self.holder.is_quorum(counts) {
+            if cx.voting.set().is_some() && self.holder.is_quorum(agrees) {
                 *check = StopCheck::Confirmed;
             }
         }

@@ -116,7 +116,7 @@ impl StopTimes {
 }
 
 impl ClaimedStop {
-    /// The claims of release 0.1.0 cannot name a time, so there is none without a voter set.
+    /// Without a voter set, a claim cannot name a time.
     fn wanted(cx: &Ctx, position: usize) -> Self {
         let item = cx.config.item_at(cx.item_index.item(position));
         let named = cx.voting.set().and(item.stop_timeout);
@@ -347,7 +347,7 @@ impl NodeLeases {
                 let is_current = is_of_other_file || cx.definitions.current_hash(id) == Some(terms.hash);
                 terms.stage == DefinitionStage::Held && is_current
             }
-            // The holder runs an older release, which does not say what it runs.
+            // The claim does not say what its holder runs.
             None => claim.is_held() && !cx.definitions.has_ended_definition(id),
         }
     }

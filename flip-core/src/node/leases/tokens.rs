@@ -14,7 +14,7 @@
 //! the grants run out even for a moment, the lease is over, and the item has to be claimed anew.
 //!
 //! All this needs a voter set. The number of the set forms the high bits of a token, so a later set
-//! has higher tokens. A cluster with a member of release 0.1.0 has no voter set, and no tokens.
+//! has higher tokens. A node without a catalog has no voter set, and no tokens.
 
 use std::time::Duration;
 

@@ -11,9 +11,6 @@
 //! - When an operator forces a quorum, a new founding begins, which knows nothing of earlier
 //!   promises.
 //! - Each lease has a fencing token, whose high bits are the number of a set.
-//!
-//! In *legacy mode*, while a member runs release 0.1.0, there is no set, and the config lists the
-//! voters.
 
 use std::time::Duration;
 
@@ -23,15 +20,18 @@ use crate::config::Config;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::{NodeLeases, PendingClaim};
 use crate::rules::lease::{max_requested_lease, promise_duration};
-use crate::wire::voters::VoterSource;
 
 impl NodeLeases {
     /// Tells `self.holder` whose grants count, and how many of them a lease needs.
     pub(crate) fn apply_voter_set(&mut self, cx: &Ctx) {
         let former = cx.voting.former.as_ref().map(|former| (&former.granters[..], former.majority));
         self.holder.set_former_voters(former);
-        if let Some((voters, quorum)) = cx.voter_rule().lease_quorum(&cx.config) {
-            self.holder.set_voters(voters, quorum);
+        if cx.voting.is_agreed() {
+            // The config's `quorum` may demand more than a majority, but never less. Without a set,
+            // that key does not apply.
+            let custom_quorum = if cx.voting.set().is_some() { cx.config.quorum } else { 0 };
+            self.holder
+                .set_voters(&cx.voting.current.granters, cx.voting.current.majority.max(custom_quorum));
         }
     }
 
@@ -41,32 +41,19 @@ impl NodeLeases {
     /// This is safe because no rival can get a lease before these deadlines. The rival needs either
     /// a majority of the old voters, which have promised the item to this node, or a later set,
     /// which has waited for those promises to end.
-    pub(crate) fn keep_deadlines(&mut self, cx: &Ctx, previous: &VoterSource<VoterSet>) {
-        if previous.set().zip(cx.voting.set()).is_none_or(|(old, new)| old.founding != new.founding) {
-            self.detach_all();
-        }
-
-        let Some(set) = cx.voting.set() else { return };
-        // The deadlines are not kept for another founding, because its sets have not waited for the
-        // old promises.
-        if previous.set().is_none_or(|previous| previous.founding == set.founding) {
+    pub(crate) fn keep_deadlines(&mut self, cx: &Ctx, previous: Option<&VoterSet>) {
+        // The sets of another founding have not waited for the old promises.
+        if previous.zip(cx.voting.set()).is_some_and(|(old, new)| old.founding == new.founding) {
             self.holder.keep_deadlines();
-        }
-
-        // A lease from legacy mode has no fencing token yet. Setting `held_until` records that the
-        // lease has no gap up to its deadline, so the item stays while a token is obtained.
-        if previous.set().is_none() {
-            for position in self.holder.claimed() {
-                let deadline = self.holder.deadline(position).filter(|deadline| *deadline > cx.now);
-                self.tokens[position].held_until = self.tokens[position].held_until.or(deadline);
-            }
+        } else {
+            self.detach_all();
         }
     }
 
     /// Adapts the claims to the new voters in `cx`, which replace `previous`. All claims are sent
     /// again.
-    pub(crate) fn on_voters_changed(&mut self, cx: &mut Ctx, previous: &VoterSource<VoterSet>) {
-        if previous.set().zip(cx.voting.set()).is_some_and(|(old, new)| old.founding != new.founding) {
+    pub(crate) fn on_voters_changed(&mut self, cx: &mut Ctx, previous: Option<&VoterSet>) {
+        if previous.zip(cx.voting.set()).is_some_and(|(old, new)| old.founding != new.founding) {
             // The new founding has not waited for the promises of the old one, so this voter waits
             // for them itself.
             self.voter_set_changed(&cx.config, cx.now);
@@ -74,11 +61,10 @@ impl NodeLeases {
 
         for (server, disk) in &cx.voting.granters {
             let name = &cx.config.servers[*server].id;
-            let before = previous.set().and_then(|set| set.all_voters().find(|voter| voter.name == *name));
+            let before = previous.and_then(|set| set.all_voters().find(|voter| voter.name == *name));
             if before.is_none_or(|voter| voter.disk != Some(*disk)) {
-                // That server's grants came from another disk or, in legacy mode, from an unknown
-                // one, so they no longer count. `grants_count_from` makes this node also ignore the
-                // grants that are still on their way.
+                // That server's grants came from another disk, so they no longer count.
+                // `grants_count_from` makes this node also ignore those that are still on their way.
                 self.holder.forget_grants(*server);
                 self.shared.map_granters(|voter| Some(voter).filter(|voter| voter != server));
                 self.grants_count_from = cx.now;

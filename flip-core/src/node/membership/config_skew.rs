@@ -13,9 +13,8 @@
 //! - `on_config_hashes` gets both hashes from the periodic comparison of states, and warns the
 //!   operator only of a difference that lasts.
 //!
-//! Releases differ in how they compute `content_hash` (`DigestFormat`). This node accepts each
-//! format that a server's release may use, and answers in the one that the server has used. Until
-//! it knows better, it assumes its own release.
+//! A node of 0.1.5 without a catalog sends `content_hash` in the format `Listed`, and reads no other.
+//! So this node accepts both formats, and answers in the one that the server has used.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -62,7 +61,7 @@ impl Membership {
 
     /// Returns this node's `content_hash` as the release of that server computes it.
     pub(crate) fn content_hash_for(&self, cx: &Ctx, server: usize) -> u64 {
-        cx.content_hashes.in_format(self.records.get(server).format_to_send(cx))
+        cx.content_hashes.in_format(self.records.get(server).format_to_send())
     }
 
     /// Tells a server again which config this node runs, if it has turned out to need another hash
@@ -122,7 +121,7 @@ impl Membership {
         let hashes = ConfigHashes { voters: voters_hash, content };
         let record = self.records.get_mut(server);
         let has_same_content =
-            record.possible_formats(cx).iter().any(|it| cx.content_hashes.in_format(*it) == content);
+            record.possible_formats().iter().any(|it| cx.content_hashes.in_format(*it) == content);
         let config = &mut record.config;
         config.hashes = Some(hashes);
         if voters_hash == cx.voters_hash && has_same_content {
@@ -167,21 +166,17 @@ impl Membership {
 }
 
 impl ServerRecord {
-    /// Returns whether the server and this node both announce the summed format; none if that is
-    /// not known.
-    fn has_summed_digests(&self, cx: &Ctx) -> Option<bool> {
-        if cx.voting.feature_version() < SUMMED_DIGEST_VERSION {
-            return Some(false);
-        }
+    /// Returns whether the server announces the summed format; none if that is not known.
+    fn has_summed_digests(&self) -> Option<bool> {
         self.feature_version.map(|version| version >= SUMMED_DIGEST_VERSION)
     }
 
     /// Returns the formats in which the server may send its hash, the cheapest first.
-    fn possible_formats(&self, cx: &Ctx) -> &'static [DigestFormat] {
-        if self.has_summed_digests(cx) == Some(true) {
+    fn possible_formats(&self) -> &'static [DigestFormat] {
+        if self.has_summed_digests() == Some(true) {
             &[DigestFormat::Summed]
         } else {
-            &[DigestFormat::Summed, DigestFormat::Listed, DigestFormat::A7e94e9]
+            &[DigestFormat::Summed, DigestFormat::Listed]
         }
     }
 
@@ -190,12 +185,12 @@ impl ServerRecord {
     fn format_of(&self, cx: &Ctx, digest: u32) -> Option<DigestFormat> {
         let digest_in = |format| fold_config_digest(cx.voters_hash, cx.content_hashes.in_format(format));
         // The digest may be from before the server knew which formats this node reads.
-        let mut formats = self.possible_formats(cx).iter().copied().chain(self.config.format);
+        let mut formats = self.possible_formats().iter().copied().chain(self.config.format);
         formats.find(|format| digest_in(*format) == digest)
     }
 
-    fn format_to_send(&self, cx: &Ctx) -> DigestFormat {
-        match (self.has_summed_digests(cx), self.config.format) {
+    fn format_to_send(&self) -> DigestFormat {
+        match (self.has_summed_digests(), self.config.format) {
             (Some(true), _) => DigestFormat::Summed,
             // For a small config the formats are mostly equal, so `Summed` in the record proves
             // nothing.

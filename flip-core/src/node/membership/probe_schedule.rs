@@ -8,8 +8,7 @@
 //! ```
 //!
 //! A ping proves to its receiver that the sender is alive, and the pong proves the same in the
-//! other direction. So one ping in each interval is enough for both. A peer that takes no turns (an
-//! older release) pings in every interval, and is pinged in every second one.
+//! other direction. So one ping in each interval is enough for both.
 //!
 //! This file only computes times. `probing` sends the pings and sets the timers.
 

@@ -17,7 +17,6 @@ use crate::base::time::Time;
 use crate::node::channel::ctx::Ctx;
 use crate::node::membership::Membership;
 use crate::rules::loss::PingPurpose;
-use crate::wire::items::ITEM_MESSAGE_VERSION;
 
 impl Membership {
     /// Prepares for a change of the config that all servers make. Returns true if only the servers
@@ -31,7 +30,7 @@ impl Membership {
         // A server that has this node's old config will make the change too. Its old digest would
         // look like a difference afterwards, so that digest is forgotten.
         for server in cx.others() {
-            if !self.needs_digest_of_each_change(cx, server) && !self.has_other_config(server) {
+            if !Self::needs_digest_of_each_change(cx, server) && !self.has_other_config(server) {
                 self.records.get_mut(server).config.digest = None;
             }
         }
@@ -46,7 +45,7 @@ impl Membership {
         // from before the change, which they have probably made too. A stuck server has not: if each
         // change made it look well again, the wait to inherit its items would never end.
         for server in self.skewed_servers.clone() {
-            if !self.needs_digest_of_each_change(cx, server) && !self.records.get(server).config.is_stuck {
+            if !Self::needs_digest_of_each_change(cx, server) && !self.records.get(server).config.is_stuck {
                 self.records.get_mut(server).config.digest = None;
                 self.skewed_servers.remove(&server);
             }
@@ -54,15 +53,14 @@ impl Membership {
 
         let mut servers = self.up_others(cx);
         servers
-            .retain(|server| self.needs_digest_of_each_change(cx, *server) || self.is_config_known(*server));
+            .retain(|server| Self::needs_digest_of_each_change(cx, *server) || self.is_config_known(*server));
         servers
     }
 
     /// Returns whether a server gets a digest after every change. Voters compare their configs with
-    /// each other, and older releases expect to hear of each change.
-    fn needs_digest_of_each_change(&self, cx: &Ctx, server: usize) -> bool {
-        let are_voters = cx.is_voter() && cx.config.voters.contains(&server);
-        are_voters || self.answers_below_version(server, ITEM_MESSAGE_VERSION)
+    /// each other.
+    fn needs_digest_of_each_change(cx: &Ctx, server: usize) -> bool {
+        cx.is_voter() && cx.config.voters.contains(&server)
     }
 
     /// Pings a server to learn its config, unless it has answered or was asked a moment ago.

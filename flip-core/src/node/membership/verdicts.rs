@@ -96,7 +96,7 @@ impl Membership {
     ) -> bool {
         // Voters that the config lists do not change by a death. `on_invalid_verdict` handles an
         // unverifiable verdict on this node.
-        let has_fixed_voters = !cx.voter_rule().is_agreed();
+        let has_fixed_voters = !cx.voting.is_agreed();
         if has_fixed_voters || server == cx.config.me || self.knows_voter_set(cx, verdict.electorate) {
             return false;
         }

@@ -24,10 +24,10 @@ impl NodeParts {
     pub(super) fn on_message(&mut self, server: usize, message: Message) {
         let Self { base, replica, voters, .. } = self;
         if matches!(message, Message::Claim(_) | Message::Renew(_))
-            && let Some(voters) = voters.as_ref().filter(|voters| !voters.is_legacy())
+            && let Some(voters) = voters.as_ref()
         {
-            // These two are the older lease messages, which name no voter set. This node has agreed
-            // on a set, so the sender is behind, and is told of that set instead.
+            // These two name no voter set, so they count only among nodes without a catalog. The
+            // sender is told of this node's set instead.
             return voters.exchange_status(base, replica, server);
         }
         // Catalogs of different clusters must not mix, and a node with a fixed config has none.
@@ -74,7 +74,7 @@ impl NodeParts {
                     gossip.on_facts(cx, members, server, &facts);
                 }
             }
-            Message::FactsWanted => gossip.on_facts_wanted(cx, members, server),
+            Message::FactsWanted => gossip.on_facts_wanted(cx, server),
             Message::Digest(digest) => {
                 // While the catalogs differ, a change of the config may still be on its way, so a
                 // different config is not yet reported as a problem.
@@ -101,8 +101,6 @@ impl NodeParts {
             }
             Message::Entries(entries) => replica.on_entries(base, server, entries),
             Message::Kept(ack) => replica.on_entries_ack(base, server, ack),
-            Message::Propose(propose) => replica.on_propose(base, server, propose),
-            Message::Accepted(accepted) => replica.on_proposal_response(base, server, accepted),
 
             Message::Aside(user_message) => cx.on_user_message(server, user_message),
             Message::Piece(fragment) => match cx.on_fragment(server, fragment) {

@@ -18,8 +18,9 @@ use super::batch::StagedFile;
 use super::inquiry::Answers;
 use super::precheck::{self, AffectedItem, ChangedParts, Proposal, Standing};
 use super::requester::Requester;
-use super::{EditRequest, Replica, RequestedChange, lookups, older_members, validation, voter_edits};
+use super::{EditRequest, Replica, RequestedChange, validation, voter_edits};
 use crate::base::id::ItemRef;
+use crate::catalog::OLDEST_PEER;
 use crate::catalog::{CatalogKey, CatalogTransaction, ComposedConfig, Edit, FileLayer, FileRefusal};
 use crate::config::secrets::secrets_in_arguments;
 use crate::config::services::ResourceKind;
@@ -49,8 +50,8 @@ pub(super) struct TentativeChange<'a> {
 /// The outcome of a change that is not refused.
 pub(super) enum Admission {
     Accepted(Box<AcceptedChange>),
-    /// The voters have to agree first.
-    NeedsConsent,
+    /// It changes the voters, so it has to wait for a quorum and a voter set.
+    ChangesVoters,
     /// The servers have to be asked first.
     NeedsPrecheck(Proposal),
 }
@@ -84,9 +85,9 @@ impl Replica {
         if !requests.iter().all(|request| request.force) {
             self.check_feasible(base, &change, wanted)?;
         }
-        let mut needs_consent = false;
+        let mut changes_voters = false;
         for request in requests {
-            needs_consent |= self.needs_voter_consent(running, wanted, request)? && !request.is_dry_run();
+            changes_voters |= self.must_hold_voter_edit(running, wanted, request)? && !request.is_dry_run();
         }
 
         let items = self.affected_items(base, &change, wanted);
@@ -107,8 +108,8 @@ impl Replica {
         {
             return Err(format!("nothing was changed: {why}"));
         }
-        if needs_consent {
-            return Ok(Admission::NeedsConsent);
+        if changes_voters {
+            return Ok(Admission::ChangesVoters);
         }
 
         let remarks =
@@ -130,10 +131,13 @@ impl Replica {
         let scripts = requests.iter().find_map(|request| request.options.scripts.as_deref());
         let scripts = scripts.or(self.scripts.as_deref());
 
-        for request in requests {
-            lookups::check_host_names(base, present, &request.change)?;
+        let unsupported = Vec::from_iter(base.members.unsupported_peers(&base.cx));
+        if !unsupported.is_empty() && requests.iter().any(|request| request.requester.is_external()) {
+            let ids = join_first_names(&base.cx.ids(&unsupported));
+            return Err(format!(
+                "nothing was changed: flip is older than {OLDEST_PEER} on {ids}; upgrade it there"
+            ));
         }
-        older_members::check_readable(base, &self.catalog, change, scripts)?;
 
         if let Some(why) = secrets_in_arguments(wanted).difference(&secrets_in_arguments(present)).next() {
             return Err(format!("nothing was changed: {why}"));
@@ -193,8 +197,7 @@ impl Replica {
         if unplaceable.len() > unplaceable_names(present).len() {
             remarks += &format!("; warning: no server may hold {}", join_first_names(&unplaceable));
         }
-        // The config's list `voters` is binding only beside older releases. Otherwise the voters
-        // agree on their set themselves, and may choose other servers than the list has.
+        // Once there is a set, the voters may choose other servers than the config lists.
         if self.agreement.agreed_voters.is_none() && !change.requests.iter().any(EditRequest::is_dry_run) {
             remarks += &voter_edits::describe_new_voters(change.running, wanted);
         }
@@ -298,8 +301,7 @@ fn host_remarks(config: &Config, items: &[AffectedItem], answers: &Answers, is_d
     let servers = precheck::possible_holders(config, items);
     let silent: Vec<_> = servers.iter().filter(|id| !answers.contains_key(*id)).map(String::as_str).collect();
     if is_dry_run && !silent.is_empty() {
-        remarks +=
-            &format!("; could not ask {} (down, too slow, or an older release)", join_first_names(&silent));
+        remarks += &format!("; could not ask {} (down or too slow)", join_first_names(&silent));
     }
     remarks
 }

@@ -179,13 +179,13 @@ impl ReplicaManager {
         // others of its new config.
         let announces_to_few = base.members.expect_shared_change(&base.cx);
 
-        let previous = std::mem::replace(&mut base.cx.voting, voting).source;
+        let previous = std::mem::replace(&mut base.cx.voting, voting);
         // The leases that the previous voters have granted stay valid until their deadlines, unless
         // the new voters are those of another cluster.
-        base.leases.keep_deadlines(&base.cx, &previous);
+        base.leases.keep_deadlines(&base.cx, previous.set());
         self.apply_config(base, items);
         items.table.schedule_all();
-        base.leases.on_voters_changed(&mut base.cx, &previous);
+        base.leases.on_voters_changed(&mut base.cx, previous.set());
 
         if VerdictQuorum::of(&old_config) != VerdictQuorum::of(&base.cx.config) {
             base.cx.event(Event::ConfigChanged { what: agreement::describe_voters(&base.cx.config) });

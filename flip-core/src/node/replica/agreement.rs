@@ -5,10 +5,8 @@
 //! - derive the goal from the catalog (the submodule `goal`),
 //! - fetch the catalogs of the former voters before a new set takes over (`ensure_pulled_since`),
 //! - answer the edits that wait for the change (`answer_voter_edits`),
-//! - copy the agreed set into the config's list `voters`, for older releases (`copy_voters`).
-//!
-//! While a member runs an older release, there is no agreement, and the config's list decides who
-//! votes.
+//! - copy the agreed set into the config's list `voters`, from which a later founding starts
+//!   (`copy_voters`).
 
 mod goal;
 
@@ -27,7 +25,7 @@ use crate::rules::voters::goal::VoterGoal;
 /// The part of a replica that only the agreement needs.
 #[derive(Default)]
 pub(super) struct AgreementState {
-    /// None while a member runs an older release, because the config lists the voters then.
+    /// None before the first voter set.
     pub(super) agreed_voters: Option<AgreedVoters>,
     /// True if this node knew no voter set yet when the last write began. Some edits, such as an
     /// operator's choice of a vote, have to wait for that set (`needs_first_voter_set`).
@@ -73,7 +71,7 @@ impl ReplicaManager {
         wanted.voters.iter().map(|voter| &wanted.servers[*voter].id)
     }
 
-    /// Queues an edit that writes these voters into the config's list, which older releases go by.
+    /// Queues an edit that writes these voters into the config's list.
     /// Does nothing if the list is right already, or the replica is busy or incomplete.
     pub(crate) fn copy_voters(&mut self, base: &mut LowerLayers, voters: BTreeSet<String>) {
         let is_current = self.listed_voters().cloned().collect::<BTreeSet<_>>() == voters;

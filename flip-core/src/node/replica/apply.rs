@@ -278,10 +278,9 @@ pub(super) fn min_apply_interval(base: &LowerLayers) -> Duration {
 }
 
 /// Returns whether changes of servers are debounced like those of items. They are in a large
-/// cluster, but not while a member runs an older release (rule R9), because the config itself then
-/// says who votes.
+/// cluster that agrees on its voters.
 pub(super) fn debounces_server_changes(base: &LowerLayers) -> bool {
-    base.cx.is_large_cluster() && base.cx.voter_rule().is_agreed()
+    base.cx.is_large_cluster() && base.cx.voting.is_agreed()
 }
 
 /// Returns whether an entry changes neither the voters nor a system.

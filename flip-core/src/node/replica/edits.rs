@@ -85,7 +85,7 @@ impl ReplicaManager {
             Command::File { text, scripts } => (
                 RequestedChange::ReplaceFile(text.clone(), scripts.clone()),
                 AnswerAfter::LocalWrite,
-                limits::PROPOSAL_TTL,
+                limits::INTERNAL_EDIT_TIMEOUT,
             ),
             // Callers pass only the two kinds of command above.
             _ => return Ok(()),

@@ -102,8 +102,7 @@ impl ReplicaManager {
             self.on_file_conflict(base, server, theirs.version);
         }
         if comparison.is_identical() && theirs.complete {
-            // The sender has stored this catalog. If it is new, it may now get a vote and items.
-            self.schedule_promotion(base, server);
+            // The sender has stored this catalog. If it is new, it may now get items.
             self.schedule_rebalance(base);
         }
         if self.replica.completeness.is_unsaved() {

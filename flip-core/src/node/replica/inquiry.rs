@@ -3,8 +3,8 @@
 //! [verification](super::verification) after that. This file carries them, and `respond` answers
 //! them. This server answers its own questions like any other.
 //!
-//! A question is repeated until its inquiry ends. A server is *silent* if it is down, runs an older
-//! release, or does not answer in time.
+//! A question is repeated until its inquiry ends. A server is *silent* if it is down, or does
+//! not answer in time.
 
 mod respond;
 #[cfg(test)]
@@ -29,7 +29,7 @@ use crate::interface::{Effect, HostFindings, HostInspection};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::wire::inquiry::{Answer, INQUIRY_KIND, INQUIRY_VERSION, InquiryMessage, Question};
+use crate::wire::inquiry::{Answer, INQUIRY_KIND, InquiryMessage, Question};
 use crate::wire::long::LongMessage;
 
 /// The first pause before a question is repeated. It doubles up to the second.
@@ -224,10 +224,9 @@ impl ReplicaManager {
     }
 }
 
-/// Returns whether a server is up, and not known to run an older release.
+/// Returns whether a server is this one, or is up.
 pub(super) fn can_answer(base: &LowerLayers, server: usize) -> bool {
-    server == base.cx.config.me
-        || (base.members.view.is_up(server) && !base.members.answers_below_version(server, INQUIRY_VERSION))
+    server == base.cx.config.me || base.members.view.is_up(server)
 }
 
 /// Sends a message by the means that its length needs. One that is too long for all of them is

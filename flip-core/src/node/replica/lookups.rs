@@ -16,16 +16,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::Value;
-
 use crate::base::limits;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::catalog::Edit;
-use crate::config::{self, Config, HostName, ResolvedHosts, is_host_name};
+use crate::config::{Config, HostName, ResolvedHosts};
 use crate::node::items::base::LowerLayers;
-use crate::node::replica::{ReplicaManager, RequestedChange};
-use crate::report::hint::{OperatorHint, join_names, pluralize};
+use crate::node::replica::ReplicaManager;
+use crate::report::hint::OperatorHint;
 
 /// The pause after the first lookup of a name.
 const INITIAL_LOOKUP_BACKOFF: Duration = Duration::from_secs(1);
@@ -192,56 +189,4 @@ impl ReplicaManager {
         let force = false;
         Some(hint.with_removal_step(ids, force))
     }
-}
-
-/// Returns an error if a change adds a host name too early. A server with an older release does not
-/// read such an entry, and after its next start it would run its config file alone.
-pub(super) fn check_host_names(
-    base: &LowerLayers,
-    wanted: &Config,
-    change: &RequestedChange,
-) -> Result<(), String> {
-    let mut older = base.members.up_others(&base.cx);
-    older.retain(|server| base.members.may_lack_catalog_features(*server));
-    if older.is_empty() {
-        return Ok(());
-    }
-    // This parses a whole file, so it comes second.
-    let Some(name) = new_host_name(wanted, change) else { return Ok(()) };
-
-    let ids = join_names(&base.cx.ids(&older));
-    let run = pluralize(older.len(), "runs", "run");
-    let why = format!("{ids} {run} an older release, which cannot look up {name}");
-    Err(format!("nothing was changed: {why}; upgrade flip there first, or use an IP address"))
-}
-
-/// Returns the first host name in a change that the config does not have yet.
-fn new_host_name(wanted: &Config, change: &RequestedChange) -> Option<String> {
-    let name_if_new = |ip: Option<&Value>| {
-        let name = ip.and_then(Value::as_str).filter(|ip| is_host_name(ip))?;
-        let is_known = wanted.hosts().any(|(_, host)| *host.name == *name);
-        (!is_known).then(|| name.to_owned())
-    };
-
-    let text: &str = match change {
-        RequestedChange::Edits(edits) => {
-            return edits.iter().find_map(|edit| match edit {
-                Edit::SetServer { value: entry, .. } | Edit::ChangeServer { change: entry, .. } => {
-                    name_if_new(entry.get("ip"))
-                }
-                _ => None,
-            });
-        }
-        RequestedChange::ReplaceFile(text, _) => text,
-        RequestedChange::MergeFile(merge) => &merge.file.text,
-        RequestedChange::Stays(_)
-        | RequestedChange::Mode { .. }
-        | RequestedChange::CopyVoters(_)
-        | RequestedChange::RemoveAbsent(..) => {
-            return None;
-        }
-    };
-
-    let file = config::to_json(text)?;
-    file.get("servers")?.as_object()?.values().find_map(|server| name_if_new(server.get("ip")))
 }

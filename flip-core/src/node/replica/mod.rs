@@ -40,10 +40,8 @@ mod forgetting;
 pub(crate) mod hints;
 mod inquiry;
 pub(crate) mod join;
-mod legacy_voters;
 pub(crate) mod lookups;
 mod modes;
-mod older_members;
 mod participation;
 mod precheck;
 mod privileges;
@@ -103,12 +101,6 @@ pub(crate) struct ReplicaManager {
     /// In a program that embeds flip as a library: the systems in which this member has taken part
     /// since its start.
     declared_systems: BTreeSet<String>,
-    /// True if this server had a vote when it started. If it had none, it cannot have accepted a
-    /// change of the voters shortly before its restart, and then forgotten that.
-    was_voter_at_start: bool,
-    /// The hash of the voters at the start, if this server was the only voter. It cannot have
-    /// accepted a proposal for any other voter set before its restart.
-    sole_voter_hash: Option<u32>,
 }
 
 /// The replica and everything that is being stored or sent.
@@ -139,7 +131,7 @@ pub(crate) struct Replica {
     /// True if a voter gives new members their share of the items of programs.
     has_balancer: bool,
     balancer: balancer::Balancer,
-    voter_changes: legacy_voters::VoterChanges,
+    held_voter_edit: Option<voter_edits::HeldVoterEdit>,
     agreement: agreement::AgreementState,
     file_merges: file_merge::FileMerges,
 
@@ -186,8 +178,8 @@ pub(crate) struct EditRequest {
     answer_after: AnswerAfter,
     force: bool,
     deadline: Time,
-    /// True if the voters have agreed to this change of the voters.
-    voters_agreed: bool,
+    /// True for a change of the voters that has been held, and may now be made.
+    was_held: bool,
     options: ChangeOptions,
     /// The result of its precheck, which it may share with other requests.
     answers: Option<Arc<inquiry::Answers>>,
@@ -198,14 +190,14 @@ pub(crate) struct EditRequest {
 impl EditRequest {
     /// Returns a request that this node makes for itself.
     fn internal(change: RequestedChange, now: Time) -> Self {
-        let deadline = now + limits::PROPOSAL_TTL;
+        let deadline = now + limits::INTERNAL_EDIT_TIMEOUT;
         Self {
             requester: Requester::Nobody,
             change,
             answer_after: AnswerAfter::LocalWrite,
             force: false,
             deadline,
-            voters_agreed: false,
+            was_held: false,
             options: ChangeOptions::default(),
             answers: None,
             is_separate: false,
@@ -218,7 +210,7 @@ impl EditRequest {
 
     /// Returns whether it may be admitted together with other requests.
     fn may_be_combined(&self) -> bool {
-        !self.is_separate && !self.change.is_file() && !self.is_dry_run() && !self.voters_agreed
+        !self.is_separate && !self.change.is_file() && !self.is_dry_run() && !self.was_held
     }
 
     const fn waiter(&self, description: String) -> EditWaiter {
@@ -254,8 +246,7 @@ enum RequestedChange {
     ReplaceFile(String, Vec<ResolvedScript>),
     /// A file with `"reload": "merge"`.
     MergeFile(Box<file_merge::MergeRequest>),
-    /// Copies the voters on which the servers have agreed into the config, where older releases
-    /// look for them.
+    /// Copies the voters on which the servers have agreed into the config.
     CopyVoters(Vec<String>),
     /// The removal of servers that have been away for this long.
     RemoveAbsent(Vec<String>, Duration),
@@ -368,8 +359,6 @@ impl ReplicaManager {
     pub(crate) fn new(config: Arc<Config>, generation: u64) -> Self {
         let local = LocalSettings::alone(&config.my().id, config.key.clone());
         Self {
-            was_voter_at_start: config.voters.contains(&config.me),
-            sole_voter_hash: (config.voters == [config.me]).then(|| config.voters_hash()),
             replica: Replica::new(Catalog::default(), local, generation),
             has_catalog: false,
             joins: JoinTable::default(),
@@ -384,7 +373,6 @@ impl ReplicaManager {
     pub(crate) fn restore_catalog(&mut self, base: &mut LowerLayers, catalog: Catalog, local: LocalSettings) {
         self.replica = Replica::new(catalog, local, base.cx.generation);
         self.has_catalog = true;
-        self.list_pending_voters(&mut base.cx);
         self.start_file_merge(base);
     }
 
@@ -458,11 +446,10 @@ impl ReplicaManager {
         self.replica.pushes.has_waiters() || self.awaits_voters()
     }
 
-    /// Continues with proposals, digests and writes that may have waited for the config.
+    /// Continues with edits, digests and writes that may have waited for the config.
     pub(crate) fn poll_catalog(&mut self, base: &mut LowerLayers) {
         self.readmission.poll(&mut base.cx);
-        self.drive_proposal(base);
-        self.propose_due_promotions(base);
+        self.release_voter_edit(base);
         self.rebalance_if_due(base);
         self.poll_file_merges(base);
 
@@ -487,7 +474,7 @@ impl ReplicaManager {
             replica.pulls.due(replica.is_busy()),
             replica.peers.due(),
             replica.batched_joins_due(base),
-            replica.voter_changes.due(),
+            replica.held_voter_edit.as_ref().map(|held| held.retry_at),
             replica.rebalance_due,
             // A timer that is set in the past would be taken for a stall.
             replica.file_merge_due().map(|due| due.max(base.cx.now)),
@@ -515,7 +502,7 @@ impl Replica {
             rebalance_due: None,
             has_balancer: false,
             balancer: balancer::Balancer::default(),
-            voter_changes: legacy_voters::VoterChanges::new(generation),
+            held_voter_edit: None,
             agreement: agreement::AgreementState::default(),
             file_merges: file_merge::FileMerges::default(),
             retained_privileges: None,

@@ -11,8 +11,7 @@ use crate::node::items::base::LowerLayers;
 use crate::node::replica::edits::refuse_if_leaving;
 use crate::node::replica::requester::Requester;
 use crate::node::replica::{AnswerAfter, EditRequest, ReplicaManager, RequestedChange};
-use crate::report::hint::{join_names, shell_operand};
-use crate::wire::items::ITEM_MODE_VERSION;
+use crate::report::hint::shell_operand;
 
 impl ReplicaManager {
     /// Sets the mode of an item. The answer comes when a majority of the voters has it.
@@ -50,20 +49,7 @@ impl ReplicaManager {
             let me = &base.cx.config.my().id;
             return Err(format!("nothing was changed: {me} has no quorum; run this on another server").into());
         }
-
-        // An older release would start an item that is stopped.
-        let LowerLayers { cx, members, .. } = base;
-        let older = cx.others().filter(|server| members.answers_below_version(*server, ITEM_MODE_VERSION));
-        match cx.ids(&Vec::from_iter(older))[..] {
-            [] => Ok(()),
-            ref ids => {
-                let ids = join_names(ids);
-                Err(format!(
-                    "nothing was changed: this requires a newer release on {ids}; upgrade flip there first"
-                )
-                .into())
-            }
-        }
+        Ok(())
     }
 }
 

@@ -85,7 +85,8 @@ impl ReplicaManager {
     fn set_own_systems(&mut self, base: &mut LowerLayers, systems: Value) {
         let change = Map::from_iter([("systems".to_owned(), systems)]);
         let edits = vec![Edit::ChangeServer { id: base.cx.config.my().id.clone(), change }];
-        let command = Command::Edit { edits, local: true, force: false, timeout: limits::PROPOSAL_TTL };
+        let command =
+            Command::Edit { edits, local: true, force: false, timeout: limits::INTERNAL_EDIT_TIMEOUT };
         self.on_edit_command(base, Requester::Nobody, &command);
     }
 }

@@ -21,7 +21,7 @@ use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
 use crate::base::{limits, quorum};
 use crate::catalog::disk::size_of_entry;
-use crate::catalog::{CatalogEntry, CatalogKey, HomeKey};
+use crate::catalog::{CatalogEntry, CatalogKey};
 use crate::interface::{CommandFailure, FailureKind};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
@@ -286,20 +286,10 @@ impl ReplicaManager {
     fn answer_if_acknowledged(&mut self, base: &mut LowerLayers, id: u64) {
         let Some(push) = self.replica.pushes.by_id.get(&id) else { return };
 
-        // A server with an older release may be unable to apply the entries, and only its
-        // acknowledgement shows that. So the answer waits for those servers, until the first
-        // retransmission.
-        let mut older = base.members.up_others(&base.cx);
-        older.retain(|server| base.members.may_lack_catalog_features(*server));
-        let is_missing = |server: &usize| !push.acked_by.contains(&base.cx.hash_of(*server));
-        if push.attempts <= 1 && older.iter().any(is_missing) {
-            return;
-        }
-
         let AckCounts { acks, needed } = self.ack_counts(base, push);
         let is_acked_by_all = push.acked_by.len() >= self.adoption.wanted.servers.len();
         let voters = base.cx.config.voters.len();
-        let caveats = describe_caveats(&base.cx, push, &older);
+        let caveats = describe_caveats(&base.cx, push);
         let changes_voters =
             base.cx.voting.set().is_some() && push.entries.iter().any(agreement::concerns_voters);
         let minority = describe_minority(base, push, acks).filter(|_| acks < needed);
@@ -340,9 +330,7 @@ impl ReplicaManager {
         let acks = voters.iter().filter(|voter| has_acked(**voter)).count();
 
         // If the voters change, a majority of the previous voters has to store the push as well.
-        // Normally the voters agree on each change, and `cx.voting` knows the previous ones. While
-        // a member runs release 0.1.0, there is no such agreement (rule R9 in
-        // `docs/internals/guarantees.md`), and the push itself names them.
+        // `cx.voting` knows them once the change is agreed, and before that the push names them.
         let missing_by_push = push.former_voters.as_ref().map_or(0, |former| {
             let former_acks = former.intersection(&push.acked_by).count();
             quorum::majority(former.len()).saturating_sub(former_acks)
@@ -401,29 +389,14 @@ fn describe_minority(base: &LowerLayers, push: &EntryPush, acks: usize) -> Optio
     })
 }
 
-/// Describes where a stored push does not take effect as usual. `older` are the servers that are up
-/// and may run an older release.
-fn describe_caveats(cx: &Ctx, push: &EntryPush, older: &[usize]) -> String {
-    let mut caveats = String::new();
-
+/// Describes where a stored push does not take effect as usual.
+fn describe_caveats(cx: &Ctx, push: &EntryPush) -> String {
     let not_applied: Vec<_> =
         push.not_applied_by.iter().filter_map(|server| cx.server_with(*server)).collect();
-    if !not_applied.is_empty() {
-        let ids = cx.ids(&not_applied).join(" and ");
-        caveats += &format!(
-            ", but applying it failed on {ids}: the previous config is still active there; see `flip status`"
-        );
+    if not_applied.is_empty() {
+        return String::new();
     }
 
-    // A *freeze* is an entry by which an operator stops items from moving.
-    let freezes = push
-        .entries
-        .iter()
-        .any(|(key, record)| key.as_home() == Some(HomeKey::Freeze) && record.value.is_some());
-    if freezes && !older.is_empty() {
-        let ids = cx.ids(older).join(", ");
-        caveats +=
-            &format!("; warning: the older flip release on {ids} may still move items despite the freeze");
-    }
-    caveats
+    let ids = cx.ids(&not_applied).join(" and ");
+    format!(", but applying it failed on {ids}: the previous config is still active there; see `flip status`")
 }

@@ -8,8 +8,7 @@
 //! corrects the note. Only a change of the members outdates the note, so this cannot loop.
 //!
 //! The sharded systems of programs that embed flip are left to the [`balancer`](super::balancer),
-//! which runs on the voters. They are rebalanced here only if no voter can run it, for example
-//! because all voters have an older release.
+//! which runs on the voters. They are rebalanced here only if no voter can run it.
 
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ use crate::node::replica::ReplicaManager;
 
 /// How long the servers must be unchanged before the first live one, in the config's order,
 /// rebalances. Each later server waits this much longer than the one before it, and so steps in if
-/// that one cannot write the homes because it runs an older release or has a full disk.
+/// that one cannot write the homes because its disk is full.
 const REBALANCE_DELAY: Duration = Duration::from_secs(1);
 
 impl ReplicaManager {

@@ -33,11 +33,6 @@ fn file(id: &str, version: u64, items: &str) -> String {
     daemon_file("abc", id, version, items)
 }
 
-/// Like [`TestCluster::daemons`], but the voters change as in 0.1.0.
-fn legacy(seed: u64, servers: &str) -> TestCluster {
-    TestCluster::with_protocol(seed, SimProtocol::Legacy, daemon_files(servers, r#""x", "y""#))
-}
-
 impl TestCluster {
     fn items(&self, at: usize) -> Vec<String> {
         let items = self[at].config().systems[0].items.iter().filter(|item| !item.retired);
@@ -405,56 +400,6 @@ fn a_script_that_comes_late_is_read_though_the_file_is_old() {
         assert!(!stuck(&cluster, at));
     }
     assert!(cluster.is_one());
-}
-
-#[test]
-fn votes_change_one_at_a_time() {
-    let mut cluster = legacy(5, "abc");
-    cluster.run(SECOND);
-    let add = |id: &str| {
-        format!(r#"[{{"set_server": {{"id": "{id}", "value": {{"ip": "10.0.0.4", "votes": false}}}}}}]"#)
-    };
-    let vote = |id: &str, votes: bool| {
-        format!(r#"[{{"change_server": {{"id": "{id}", "change": {{"votes": {votes}}}}}}}]"#)
-    };
-    for id in ["d", "e"] {
-        cluster.answer(0, &add(id)).expect("no vote changes");
-    }
-    let young = cluster.edit(0, &vote("d", true));
-    cluster.run(SECOND * 4);
-    assert!(
-        cluster.responses[&young].as_ref().is_err_and(|why| why.contains("just started")),
-        "{:?}",
-        cluster.responses
-    );
-    cluster.run(SECOND * 8);
-    let why = cluster.answer(0, r#"[{"remove_server": {"id": "b"}}, {"remove_server": {"id": "c"}}]"#);
-    assert!(why.as_ref().is_err_and(|why| why.contains("2 voters at once")), "{why:?}");
-    // If there are two changes at once, one waits until the other has reached all servers.
-    let one = cluster.edit(0, &vote("d", true));
-    cluster.run(MS(3));
-    let other = cluster.edit(1, &vote("e", true));
-    cluster.run(SECOND * 2);
-    assert!(cluster.responses[&one].is_ok() && cluster.responses[&other].is_ok(), "{:?}", cluster.responses);
-    let voters = |cluster: &TestCluster| [0, 1, 2].map(|at| cluster[at].config().voters.len());
-    assert_eq!(voters(&cluster), [5; 3]);
-    cluster.answer(2, &vote("d", false)).expect("all work with the change before");
-    cluster.answer(1, &vote("e", false)).expect("all work with the change before");
-    assert_eq!(voters(&cluster), [3; 3]);
-    // The voters are the same as before, and have recently accepted a proposal for that list.
-    let again = cluster.edit(0, &vote("d", true));
-    cluster.run(SECOND * 4);
-    let why = cluster.responses.get(&again);
-    assert!(
-        why.is_some_and(|why| why
-            .as_ref()
-            .is_err_and(|why| why.contains("another server is changing the voters"))),
-        "{why:?}"
-    );
-    cluster.run(SECOND * 4);
-    cluster.answer(0, &vote("d", true)).expect("it is over");
-    // An edit that does not change the voters needs no consent.
-    cluster.answer(2, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("three of four have it");
 }
 
 /// Every acknowledged edit is in every catalog in the end, whatever the network, the disks and the

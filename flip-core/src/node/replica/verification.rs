@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::admit::AcceptedChange;
-use super::inquiry::{Inquiry, can_answer};
+use super::inquiry::Inquiry;
 use super::precheck::{Standing, describe_reasons, possible_holders};
 use super::{EditRequest, Replica, ReplicaManager};
 use crate::base::id::ItemId;
@@ -56,14 +56,9 @@ impl Verification {
         let confirmed: BTreeSet<_> = answers.values().flat_map(|answer| &answer.confirmed).collect();
 
         question.items.retain(|item| {
-            // A server of an older release cannot be asked, so its published state has to do.
-            let mut reporters = base.gossip.other_reporters(&base.cx, ItemId(*item));
-            let is_on_older = reporters.any(|it| {
-                !can_answer(base, it) && base.gossip.is_active_on(&base.members, it, ItemId(*item))
-            });
             let is_removed = is_applied
                 && base.cx.find_item(ItemId(*item)).is_none_or(|at| base.cx.config.item_at(at).retired);
-            !confirmed.contains(item) && !is_on_older && !is_removed
+            !confirmed.contains(item) && !is_removed
         });
     }
 

@@ -1,52 +1,61 @@
-//! Tells what an edit of the config means for the voters: which of them it changes, and whether it
-//! has to wait for their consent. `batch` asks this for each request.
-//!
-//! A cluster changes its voters in one of two ways:
-//!
-//! - Normally the voters agree on each new set, which is then in `agreement.agreed_voters`.
-//! - Beside older releases there is no agreed set. The config lists the voters, and may change only
-//!   one vote at a time (`legacy_voters`).
+//! Tells what an edit of the config means for the voters. Such an edit only sets the goal, and the
+//! voters then agree on each step. So it is *held* until this node has a voter set, and refused
+//! without a quorum.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use crate::base::coverage::reached;
 use crate::base::id::ServerHash;
+use crate::base::time::Time;
 use crate::base::{limits, quorum};
 use crate::catalog::Edit;
 use crate::config::{Config, Server};
+use crate::interface::{CommandFailure, FailureKind};
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
+use crate::node::leases::NodeLeases;
+use crate::node::membership::verdict_quorums::VerdictQuorum;
 use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange, agreement};
 
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// An edit of the voters that waits for the first voter set.
+pub(super) struct HeldVoterEdit {
+    request: EditRequest,
+    /// Zero before the first try.
+    pub(super) retry_at: Time,
+}
+
+impl HeldVoterEdit {
+    pub(super) const fn new(request: EditRequest) -> Self {
+        Self { request, retry_at: Time::ZERO }
+    }
+}
+
 impl Replica {
-    /// Returns whether the voters have to agree before a request is carried out. `after` is the
-    /// resulting config.
+    /// Returns whether a request has to be held. `after` is the resulting config.
     ///
     /// # Errors
-    /// If the request changes more than one vote, or another such change is under way.
-    pub(crate) fn needs_voter_consent(
+    /// If another such change is under way.
+    pub(crate) fn must_hold_voter_edit(
         &self,
         before: &Config,
         after: &Config,
         request: &EditRequest,
     ) -> Result<bool, String> {
-        let changed = changed_voters(before, after);
-        // `CopyVoters` only copies the agreed set into the config, for older releases to read.
-        let needs_no_consent = request.force || matches!(request.change, RequestedChange::CopyVoters(_));
-        if needs_no_consent || (changed.is_empty() && !self.needs_first_voter_set(&request.change, after)) {
+        // `CopyVoters` only copies the agreed set into the config.
+        let is_exempt = request.force || matches!(request.change, RequestedChange::CopyVoters(_));
+        let concerns_voters =
+            !changed_voters(before, after).is_empty() || self.needs_first_voter_set(&request.change, after);
+        if is_exempt || !concerns_voters {
             return Ok(false);
         }
 
-        if changed.len() > 1 && self.agreement.agreed_voters.is_none() {
-            let (count, ids) = (changed.len(), changed.join(", "));
-            return Err(format!(
-                "cannot change {count} voters at once ({ids}); change one at a time, or use --force"
-            ));
-        }
-        if self.voter_changes.is_proposing() || self.store.is_writing() {
+        if self.held_voter_edit.is_some() || self.store.is_writing() {
             return Err("a voter change is already in progress on this server; wait for it to finish".into());
         }
-        // A request that has got its consent is queued again with `voters_agreed`, and then passes.
-        Ok(!request.voters_agreed)
+        Ok(!request.was_held)
     }
 
     /// Returns whether a change has to wait until the voters of a new cluster have agreed on their
@@ -95,6 +104,38 @@ impl Replica {
 }
 
 impl ReplicaManager {
+    /// Queues the held edit of the voters again, or refuses it.
+    pub(super) fn release_voter_edit(&mut self, base: &mut LowerLayers) {
+        let Some(HeldVoterEdit { request, retry_at }) = self.replica.held_voter_edit.take() else { return };
+
+        // An edit that is already waiting gets its time, even if the quorum is lost meanwhile.
+        if let Some(why) = base.members.voter_change_refusal(&base.cx).filter(|_| retry_at == Time::ZERO) {
+            self.answer_edit(base, request.requester, Err(why.into()));
+        } else if base.cx.voting.set().is_some() {
+            self.replica.queued.requests.push_front(EditRequest { was_held: true, ..request });
+            self.write_next(base);
+        } else if base.cx.now >= request.deadline {
+            let why = format!(
+                "nothing was changed: the voters have not agreed on their first set yet; {}",
+                quorum::RETRY_LATER_SUFFIX
+            );
+            self.answer_edit(base, request.requester, Err(CommandFailure::new(FailureKind::VotersBusy, why)));
+        } else {
+            let retry_at = base.cx.now + RETRY_INTERVAL;
+            self.replica.held_voter_edit = Some(HeldVoterEdit { request, retry_at });
+        }
+    }
+
+    /// Follows a change from the config `old` to the running one, in a node without a catalog (R9).
+    /// Nodes change their configs at different moments, so a voter that sees the list change promises
+    /// no new lease until all leases that a former quorum may have granted are over.
+    pub(super) fn follow_listed_voters(cx: &Ctx, leases: &mut NodeLeases, old: &Config) {
+        if !cx.voting.is_agreed() && VerdictQuorum::of(old) != VerdictQuorum::of(&cx.config) {
+            reached!("config: the voter set changed");
+            leases.voter_set_changed(&cx.config, cx.now);
+        }
+    }
+
     /// Returns the servers that are to get a vote, ascending.
     pub(crate) fn pending_voters(&self, cx: &Ctx) -> Vec<usize> {
         self.replica.pending_voters(&cx.config)
@@ -124,7 +165,7 @@ impl ReplicaManager {
 /// Returns the ids of the servers that vote in only one of two configs.
 ///
 /// A *custom* quorum is one that the config sets to something other than the majority. Its change
-/// needs consent like the change of one vote. So if only such a quorum changes, the result has one
+/// counts like the change of one vote. So if only such a quorum changes, the result has one
 /// arbitrary voter instead of being empty.
 pub(crate) fn changed_voters(before: &Config, after: &Config) -> Vec<String> {
     let (old, new) = (voter_ids(before), voter_ids(after));

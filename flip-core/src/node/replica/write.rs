@@ -33,15 +33,15 @@ impl ReplicaManager {
 
         let mut results = Vec::new();
         let is_due = replica.batched_joins_due(base).is_none_or(|due| due <= base.cx.now);
-        let was_proposing = replica.voter_changes.is_proposing();
-        let mut has_new_proposal = false;
-        while !replica.store.is_writing() && is_due && !has_new_proposal {
+        let was_holding = replica.held_voter_edit.is_some();
+        let mut has_new_voter_edit = false;
+        while !replica.store.is_writing() && is_due && !has_new_voter_edit {
             replica.agreement.awaits_first_voter_set = base.cx.voting.is_unfounded();
             replica.has_balancer = base.expects_balancer();
             if let Some(batch) = replica.next_batch(base, &self.adoption.wanted, &mut results) {
                 base.cx.emit(replica.store.begin(batch, &replica.catalog));
             }
-            has_new_proposal = !was_proposing && replica.voter_changes.is_proposing();
+            has_new_voter_edit = !was_holding && replica.held_voter_edit.is_some();
             // Requests may have waited behind others that have left nothing to write.
             if !replica.has_due_requests() {
                 break;
@@ -59,10 +59,11 @@ impl ReplicaManager {
             self.answer_edit(base, requester, result.map_err(CommandFailure::from));
         }
         self.acknowledge(base, acks, count);
-        // While a member runs an older release, an edit of the voters is first proposed to the
-        // present voters. This sends such a proposal, if there is a new one.
-        self.propose(base);
-        if has_new_proposal && self.replica.has_due_requests() {
+        if has_new_voter_edit {
+            self.release_voter_edit(base);
+            self.schedule_catalog_timer(base);
+        }
+        if has_new_voter_edit && self.replica.has_due_requests() {
             self.write_next(base);
         }
     }

@@ -29,8 +29,7 @@ impl VoterAgreement {
             VoterSource::Member(set) => set,
             _ if !self.members_to_hear_before_founding(&base.cx, replica).is_empty() => return None,
             VoterSource::Unfounded => return Some(self.first_set(&mut base.cx, None)),
-            // The voters came from the config, because some member ran a release without sets.
-            VoterSource::Legacy { abandoned } => return Some(self.first_set(&mut base.cx, *abandoned)),
+            VoterSource::Migrating { abandoned } => return Some(self.first_set(&mut base.cx, *abandoned)),
         };
 
         // `successor` has the next number, and the present voters as `former`.
@@ -136,10 +135,10 @@ impl VoterAgreement {
 
     /// Returns the members that have yet to report that they have no set, before this node may
     /// found one. Usually a majority of the config's voters decides, and the list is empty. But all
-    /// members must report after an upgrade from a release without sets (V17), or if edits may have
+    /// members must report if the state is `Migrating` (V17), or if edits may have
     /// taken present voters off the config's list (V9).
     pub(super) fn members_to_hear_before_founding(&self, cx: &Ctx, replica: &ReplicaManager) -> Vec<usize> {
-        let needs_all = self.is_legacy() || (self.set().is_none() && replica.has_vote_edits());
+        let needs_all = self.is_migrating() || (self.set().is_none() && replica.has_vote_edits());
         if !needs_all {
             return Vec::new();
         }

@@ -222,8 +222,6 @@ impl VoterAgreement {
             self.attempt.waiting_since = self.attempt.waiting_since.max(Some(base.cx.now + POLL_INTERVAL));
         }
         self.update(|state| vote(&mut state.acceptor));
-        // The rest of the node reads this copy, to know that a set may have been chosen already.
-        base.cx.voting.has_accepted_proposal = self.state.acceptor.accepted.is_some();
 
         self.attempt.unanswered.insert(base.cx.config.servers[from].id.clone());
         self.send_votes(base);
@@ -251,14 +249,13 @@ impl VoterAgreement {
 
     /// Returns the instance of Paxos in which this node takes part now. There is none if this node
     /// is no acceptor, if its set is not settled, or if it has no set and still listens for an
-    /// existing cluster. `Legacy` means that the voters still come from the config, as in older
-    /// releases.
+    /// existing cluster.
     fn instance(&self, cx: &Ctx) -> Option<Instance> {
         let instance = match &self.state.source {
             VoterSource::Member(set) if set.is_settled() => Instance::After(set.id()),
             VoterSource::Member(_) => return None,
             VoterSource::Unfounded if cx.now < self.earliest_founding() => return None,
-            VoterSource::Unfounded | VoterSource::Legacy { .. } => Instance::Founding(cx.voters_hash),
+            VoterSource::Unfounded | VoterSource::Migrating { .. } => Instance::Founding(cx.voters_hash),
         };
         self.acceptors(cx).contains(&cx.config.me).then_some(instance)
     }

@@ -17,7 +17,7 @@ use crate::node::replica::agreement::VoterChangeProgress;
 
 impl VoterAgreement {
     /// Answers the edits that wait for a change of the voters, and copies the voters into the
-    /// catalog for older releases (V17), once the goal is reached as far as servers are up.
+    /// catalog, once the goal is reached as far as servers are up.
     pub(super) fn finish_edits(&self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
         let (Some(set), Some(goal)) = (self.set(), &self.goal) else {
             // Without a set, the config itself names the voters, so there is nothing to wait for.

@@ -7,8 +7,6 @@
 //! 3. `on_set` adopts a set that is newer, or whose founding prevails.
 //!
 //! Statuses also show when a new set is settled, so that the former set is no longer needed.
-//! `Legacy` is a server that takes its voters from the config because of an older release, and
-//! `Unfounded` one that has no set yet.
 
 use super::VoterAgreement;
 use crate::base::voter_set::VoterSet;
@@ -57,19 +55,19 @@ impl VoterAgreement {
     }
 
     /// Compares this node's set with the one in a server's status. It sends its set to a server
-    /// that is behind, and follows a server that has fallen back to `Legacy`. Returns true if this
+    /// that is behind, and follows a server that is `Migrating`. Returns true if this
     /// node is behind: it then sends its status, to get the newer set.
     fn compare_source(&mut self, base: &mut LowerLayers, from: usize, status: &VoterStatus) -> bool {
         match (&self.state.source, status.source) {
-            (VoterSource::Unfounded, VoterSource::Legacy { abandoned }) => {
-                self.return_to_legacy(base, abandoned)
+            (VoterSource::Unfounded, VoterSource::Migrating { abandoned }) => {
+                self.change_source(base, VoterSource::Migrating { abandoned })
             }
-            // The other server has given up this founding, or a later one, because of an older
-            // release.
-            (VoterSource::Member(own), VoterSource::Legacy { abandoned: Some(abandoned) })
+            // The other server has given up this founding, or a later one, and has forgotten its
+            // votes.
+            (VoterSource::Member(own), VoterSource::Migrating { abandoned: Some(abandoned) })
                 if abandoned == own.founding || abandoned.replaces(&own.founding) =>
             {
-                self.return_to_legacy(base, Some(abandoned));
+                self.change_source(base, VoterSource::Migrating { abandoned: Some(abandoned) });
             }
             (VoterSource::Member(own), VoterSource::Member(theirs))
                 if own.founding.id == theirs.id.founding =>
@@ -86,7 +84,9 @@ impl VoterAgreement {
             // The other server has no set, or one of another founding. Its `on_set` decides whether
             // it takes this one.
             (VoterSource::Member(_), _) => self.send_set(base, from),
-            (VoterSource::Unfounded | VoterSource::Legacy { .. }, theirs) => return theirs.set().is_some(),
+            (VoterSource::Unfounded | VoterSource::Migrating { .. }, theirs) => {
+                return theirs.set().is_some();
+            }
         }
         false
     }
@@ -156,14 +156,13 @@ impl VoterAgreement {
                 let addr = base.cx.addr_of(from);
                 self.adopt_set(base, replica, addr, Side { set: &set, has_majority: has_quorum });
             }
-            // This node has given that founding up, to work with an older release. Its status makes
-            // the sender do the same.
-            VoterSource::Legacy { abandoned: Some(abandoned) }
+            // This node has given that founding up. Its status makes the sender do the same.
+            VoterSource::Migrating { abandoned: Some(abandoned) }
                 if *abandoned == set.founding || abandoned.replaces(&set.founding) =>
             {
                 self.send_status(base, replica, from);
             }
-            VoterSource::Legacy { .. } => self.change_source(base, VoterSource::Member(set)),
+            VoterSource::Migrating { .. } => self.change_source(base, VoterSource::Member(set)),
             VoterSource::Unfounded => {
                 Self::rejoin_if_set_is_foreign(base, replica, &set);
                 self.change_source(base, VoterSource::Member(set));

@@ -96,9 +96,8 @@ impl VoterAgreement {
     /// and some of them do not answer.
     fn bootstrap_hint(&self, base: &LowerLayers, replica: &ReplicaManager) -> Option<OperatorHint> {
         let LowerLayers { cx, members, .. } = base;
-        // After an upgrade, the config's voters grant leases meanwhile. And without a quorum, the
-        // usual hint applies.
-        if self.is_legacy() || !members.has_quorum || cx.now < self.earliest_founding() {
+        // Without a quorum, the usual hint applies.
+        if !members.has_quorum || cx.now < self.earliest_founding() {
             return None;
         }
 
@@ -109,8 +108,12 @@ impl VoterAgreement {
         }
 
         let ids: Vec<String> = cx.ids(&silent).into_iter().map(str::to_owned).collect();
-        let problem = "no leases are granted: the servers or their votes were changed before the \
-                       bootstrap had finished, so it waits for all servers; ";
+        let problem = if self.is_migrating() {
+            "no leases are granted: the stored state has no voter set, and the first one waits for all servers; "
+        } else {
+            "no leases are granted: the servers or their votes were changed before the bootstrap had \
+             finished, so it waits for all servers; "
+        };
         // An ordinary removal of a voter would wait for the first set.
         Some(OperatorHint::unreachable_servers(problem, &ids).with_forced_removal_and_cost(&ids))
     }

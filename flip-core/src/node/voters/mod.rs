@@ -8,8 +8,8 @@
 //! - `Unfounded`: it has no set yet. It becomes a `Member` when the config's voters (the founders)
 //!   choose the first set, or when a member shows it a set.
 //! - `Member`: it has a set.
-//! - `Legacy`: a member runs an older release, so the config lists the voters (rule R9). Once all
-//!   members are upgraded, they choose a first set.
+//! - `Migrating`: as `Unfounded`, but its state is from a time when the config listed the voters. So
+//!   the first set waits for all members (V17).
 //!
 //! Servers report their disk and their set in a *status*.
 //!
@@ -26,7 +26,6 @@ mod edits;
 mod foundings;
 mod gossip;
 mod hints;
-mod legacy;
 mod peers;
 mod quorum;
 mod seating;
@@ -104,9 +103,6 @@ pub(crate) struct VoterAgreement {
     poll_delay: Duration,
     /// When this server stops although the others may need its vote, because it was asked to.
     pub(crate) stop_at: Option<Time>,
-    /// The earliest time at which a large cluster is searched for members of an older release
-    /// again.
-    next_version_check: Time,
     /// When [`Self::check_departures`] is due.
     departures_due: Time,
     /// When the last set of this run that named this server was replaced. A server that is stopping
@@ -121,7 +117,7 @@ impl VoterAgreement {
     pub(crate) fn new(base: &mut LowerLayers, stored: &StoredVoterState) -> Self {
         let (stored, source) = match stored {
             StoredVoterState::Empty => (None, VoterSource::Unfounded),
-            StoredVoterState::OlderRelease => (None, VoterSource::Legacy { abandoned: None }),
+            StoredVoterState::Listed => (None, VoterSource::Migrating { abandoned: None }),
             StoredVoterState::Written(bytes) => (VoterState::decode(bytes), VoterSource::Unfounded),
         };
 
@@ -137,7 +133,7 @@ impl VoterAgreement {
 
         // The node fetches the set from `changed_active_voters` at its first input. Until then, the
         // other parts of the node count no voters.
-        base.cx.voting = ActiveVoters::new(Some(state.disk), VoterSource::Unfounded);
+        base.cx.voting = ActiveVoters::new(Some(state.disk), None);
         base.leases.apply_voter_set(&base.cx);
 
         Self {
@@ -159,7 +155,6 @@ impl VoterAgreement {
             poll_at: Time::ZERO,
             poll_delay: POLL_INTERVAL,
             stop_at: None,
-            next_version_check: Time::ZERO,
             departures_due: Time::ZERO,
             own_set_replaced_at: None,
             is_due: true,
@@ -169,9 +164,6 @@ impl VoterAgreement {
     /// Does everything that is due.
     pub(crate) fn advance(&mut self, base: &mut LowerLayers, replica: &mut ReplicaManager) {
         self.is_due = false;
-        self.fall_back_for_older_members(base, &replica.adoption.wanted);
-        base.cx.voting.has_accepted_proposal = self.state.acceptor.accepted.is_some();
-
         self.refresh_goal(base, replica);
 
         self.settle_if_due(base, replica);
@@ -243,15 +235,14 @@ impl VoterAgreement {
         self.writer.has_stored(&self.state)
     }
 
-    /// Returns whether this node takes its voters from the config, as older releases do.
-    pub(crate) const fn is_legacy(&self) -> bool {
-        matches!(self.state.source, VoterSource::Legacy { .. })
+    pub(crate) const fn is_migrating(&self) -> bool {
+        matches!(self.state.source, VoterSource::Migrating { .. })
     }
 
     /// Returns the voters for the other parts of the node, if they have changed.
     pub(crate) fn changed_active_voters(&self, cx: &Ctx) -> Option<ActiveVoters> {
-        let is_current = cx.voting.source == self.state.source && cx.voting.disk == Some(self.state.disk);
-        (!is_current).then(|| ActiveVoters::new(Some(self.state.disk), self.state.source.clone()))
+        let is_current = cx.voting.set() == self.set() && cx.voting.disk == Some(self.state.disk);
+        (!is_current).then(|| ActiveVoters::new(Some(self.state.disk), self.set().cloned()))
     }
 
     /// Handles a message of another server, or of this node to itself.
@@ -308,7 +299,7 @@ impl VoterAgreement {
                 }
             }
             VoterMessage::StopAnswer(answer) => {
-                base.leases.on_stop_answer(&mut base.cx, &base.members, from, &answer);
+                base.leases.on_stop_answer(&mut base.cx, from, &answer);
             }
             VoterMessage::TokenVote(vote) => base.leases.on_token_vote(&mut base.cx, from, &vote),
             // Another cluster has merged with this one, and may have used the tokens below this.

@@ -95,15 +95,15 @@ impl VoterAgreement {
         Some(missing)
     }
 
-    /// Returns the silent founders, if the others are no majority. It is always none for a *legacy*
-    /// node, which takes its voters from the config because of an older release.
+    /// Returns the silent founders, if the others are no majority. A `Migrating` node has none,
+    /// because it waits for all members.
     fn missing_founders(&self, base: &LowerLayers) -> Option<Vec<Voter>> {
         let LowerLayers { cx, members, .. } = base;
         let silent = cx.other_voters().filter(|server| !members.is_up_and_responsive(*server));
         let silent: Vec<_> = silent.map(|server| self.as_voter(cx, server)).collect();
 
         let total = cx.config.voters.len();
-        (!self.is_legacy() && total - silent.len() < majority(total)).then_some(silent)
+        (!self.is_migrating() && total - silent.len() < majority(total)).then_some(silent)
     }
 
     /// Returns whether a voter answers from its disk. One whose status is still missing is presumed

@@ -5,7 +5,7 @@
 use super::VoterAgreement;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
-use crate::wire::voters::{IDLE_SEATING_VERSION, SEATING_VERSION, VoterMessage};
+use crate::wire::voters::VoterMessage;
 
 pub(super) fn abstains(replica: &ReplicaManager) -> bool {
     replica.library_settings().is_some_and(|settings| settings.abstains)
@@ -14,9 +14,7 @@ pub(super) fn abstains(replica: &ReplicaManager) -> bool {
 /// Returns whether the cluster is used for its membership alone, so that all members have the same
 /// claim to a seat.
 fn has_only_members(base: &LowerLayers) -> bool {
-    // A member of an older release would take the fourth and fifth seat away once it has a vote.
-    let is_older = |server: usize| base.members.answers_below_version(server, IDLE_SEATING_VERSION);
-    base.cx.config.servers.iter().all(|server| server.systems.is_empty()) && !base.cx.others().any(is_older)
+    base.cx.config.servers.iter().all(|server| server.systems.is_empty())
 }
 
 impl VoterAgreement {
@@ -45,10 +43,7 @@ impl VoterAgreement {
     /// Notes the observers and the abstainers in the goal.
     pub(super) fn update_unwilling_spares(&mut self, base: &LowerLayers, replica: &ReplicaManager) {
         let config = &base.cx.config;
-        // A voter of an older release would give each seat back that an observer has lost.
-        let has_older_voter =
-            base.cx.other_voters().any(|voter| base.members.answers_below_version(voter, SEATING_VERSION));
-        let has_observers = !has_older_voter && !has_only_members(base);
+        let has_observers = !has_only_members(base);
         let Some(goal) = &mut self.goal else { return };
 
         goal.observers.clear();

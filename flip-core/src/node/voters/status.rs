@@ -20,7 +20,7 @@ use crate::base::limits::AUTO_VOTER_TARGET;
 use crate::base::time::millis;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
-use crate::wire::voters::{AGREEMENT_VERSION, VoterMessage, VoterSource, VoterStatus};
+use crate::wire::voters::{VoterMessage, VoterStatus};
 
 /// How often voters repeat their status while there is no settled set.
 const STATUS_INTERVAL: Duration = Duration::from_millis(300);
@@ -118,14 +118,7 @@ impl VoterAgreement {
             catalog: 0,
             ..status
         };
-        let repeats = match &self.state.source {
-            // This node has started without state, and knows no set yet.
-            VoterSource::Unfounded => true,
-            // The voters come from the config, for the sake of older releases, so no set is
-            // awaited.
-            VoterSource::Legacy { .. } => false,
-            VoterSource::Member(set) => !set.is_settled(),
-        };
+        let repeats = self.set().is_none_or(|set| !set.is_settled());
         if let Some((announced, at)) = self.announced
             && announced == status
             && (!repeats || base.cx.now.since(at) < STATUS_INTERVAL)
@@ -175,8 +168,7 @@ impl VoterAgreement {
         for server in needed.iter().copied().filter(is_up) {
             let has_status =
                 self.peers.get(&config.servers[server].id).is_some_and(|peer| peer.status.is_some());
-            // A server of a release before `AGREEMENT_VERSION` would never send a status.
-            if !has_status && !base.members.answers_below_version(server, AGREEMENT_VERSION) {
+            if !has_status {
                 servers.push(server);
             }
         }

@@ -43,11 +43,10 @@ impl VoterAgreement {
         }
 
         let Some(set) = self.set() else {
-            // There is no set. Beside older releases (`is_legacy`) none will come, because the
-            // config lists the voters. Otherwise the others may need this server to choose the
-            // first set, or may be about to give it a seat.
+            // The others may need this server to choose the first set, or may be about to give it a
+            // seat.
             let has_peers = !base.members.up_others(cx).is_empty() || base.members.is_in_startup_grace(cx);
-            return !self.is_legacy() && has_peers && cx.config.servers.len() > 1;
+            return has_peers && cx.config.servers.len() > 1;
         };
 
         // To stay helps only if the voters can agree on a hand-over. While a set is not settled,

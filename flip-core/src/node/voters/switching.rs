@@ -12,8 +12,7 @@ use crate::rules::voters::settlement::Settlement;
 use crate::wire::voters::{Acceptor, VoterSource};
 
 impl VoterAgreement {
-    /// Changes where this node takes its voters from. `source` has the new set, or else says that
-    /// the node has no set yet or takes the voters from its config.
+    /// Changes where this node takes its voters from.
     pub(super) fn change_source(&mut self, base: &mut LowerLayers, source: VoterSource<VoterSet>) {
         let me = &base.cx.config.my().id;
         if self.set().is_some_and(|set| set.involves(me)) {

@@ -44,7 +44,7 @@ pub enum SpanKind {
 pub const HOST_ONLY_SUBJECT: &str = "host";
 
 /// The things that a server can record about another one, which is the "it" below. They are stored
-/// in the item field of [`SpanKind::Watched`], where older releases ignore them.
+/// in the item field of [`SpanKind::Watched`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PeerObservation {

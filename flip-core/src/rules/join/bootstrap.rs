@@ -49,8 +49,6 @@ pub struct Bootstrap<'a> {
     /// This server's identity and vote, as it sends them in a response. `nonce` is that of this
     /// server's own latest request.
     own_state: SeedMessage,
-    /// The digest that an older release has for this server's file.
-    ordered_digest: [u8; 32],
     /// True if none of the last responses came from a server that may be in a cluster already. It
     /// is false until the first query.
     may_vote: bool,
@@ -125,7 +123,6 @@ impl<'a> Bootstrap<'a> {
         };
 
         Self {
-            ordered_digest: settings.ordered_digest(&file.members),
             file,
             settings,
             rng,

@@ -37,7 +37,7 @@ impl VoterGoal {
     }
 
     /// Returns a hash of the names. Voters exchange it to find out whether a majority has the same
-    /// goal. It leaves out the observers and abstainers, which older releases do not know.
+    /// goal. It leaves out the observers and abstainers, which each voter finds by itself.
     pub(crate) fn hash(&self) -> u64 {
         let mut hasher = blake3::Hasher::new_derive_key("flip voter goal v1");
         hasher.update(&(self.voters.len() as u64).to_be_bytes());

@@ -32,7 +32,7 @@
 //! | V14 forgetting | With `forget_after`, the first voter removes members that stay away and have no seat. | `node::replica::forgetting` |
 //! | V15 keys | Concurrent edits of different keys of an entry all count. | `catalog::patches` |
 //! | V16 answers | An answer counts only for the request whose number it repeats. | `node::replica::exchange` |
-//! | V17 upgrade | While a member runs an older release, the voters are those that the config lists (R9 in `guarantees.md`). The catalog has a copy of the voters for that. | `node::voters` |
+//! | V17 migration | A server whose stored state has no set, because the config listed the voters, grants nothing. The first set waits until all members have reported. | `node::voters` |
 //! | V18 split brain | Of two clusters that meet, one takes the other's set, and joins with its additions and removals. One with a majority never yields to one without. Holders draw tokens above those of both. | [`split_brain`], `node::discovery` |
 //! | V19 recovery | A program that embeds flip goes to the gate by itself if DNS no longer lists the missing voters, or the only voter's port is closed. | `node::discovery::outage` |
 //!

@@ -7,7 +7,6 @@ use super::operator::set_vote;
 use super::world::ChurnWorld;
 use super::{ChurnCase, ChurnPlan};
 use crate::catalog::Edit;
-use crate::sim::SimProtocol;
 use crate::sim::fleet::files::name_of;
 
 /// The voter that proposes first.
@@ -27,8 +26,6 @@ pub enum DirectedFault {
     HolderDeaf,
     /// An edit is on a majority of the former voters, and the new ones cannot store it (V6).
     EditOnFormerVoters,
-    /// One member goes back to the older release, and stays there (V17).
-    OneDowngrade,
 }
 
 impl ChurnCase {
@@ -42,16 +39,9 @@ impl ChurnCase {
             (3, DirectedFault::HolderCutOff),
             (3, DirectedFault::HolderDeaf),
             (5, DirectedFault::EditOnFormerVoters),
-            (3, DirectedFault::OneDowngrade),
         ];
         let case = |(founders, fault)| Self {
-            plan: ChurnPlan {
-                seed,
-                founders,
-                protocol: SimProtocol::Agreement,
-                lease_ms: 4000,
-                forget_after_ms: None,
-            },
+            plan: ChurnPlan { seed, founders, is_migrating: false, lease_ms: 4000, forget_after_ms: None },
             steps: vec![(ChurnStep::Rest, 0), (ChurnStep::Directed(fault), 0)],
         };
         founders_and_faults.map(case).into()
@@ -67,9 +57,6 @@ impl ChurnWorld {
             DirectedFault::HolderCutOff => self.replace_holder(false),
             DirectedFault::HolderDeaf => self.replace_holder(true),
             DirectedFault::EditOnFormerVoters => self.change_voters_beside_full_disks(),
-            DirectedFault::OneDowngrade => {
-                self.take_step(&ChurnStep::Install { at: 0, protocol: SimProtocol::Legacy });
-            }
         }
     }
 

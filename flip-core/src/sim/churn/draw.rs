@@ -7,7 +7,6 @@ use rand::{RngExt, SeedableRng};
 use super::departures::Departure;
 use super::directed::DirectedFault;
 use super::{ChurnCase, ChurnPlan};
-use crate::sim::SimProtocol;
 
 /// The kinds of cases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,11 +97,6 @@ pub enum ChurnStep {
     /// A new server joins and the oldest one is removed, each as soon as the step before is
     /// answered.
     Replace,
-    /// A daemon that runs another release restarts with this one.
-    Install {
-        at: usize,
-        protocol: SimProtocol,
-    },
     /// All voters but one lose power, and an operator removes them by force. They may come back.
     Force {
         survivor: usize,
@@ -133,13 +127,6 @@ impl ChurnCase {
         for _ in 0..joins {
             steps.push((ChurnStep::Join { via: any(&mut rng) }, pause(&mut rng)));
         }
-        let install = |rng: &mut StdRng, steps: &mut Vec<_>, protocol| {
-            steps.push((ChurnStep::Rest, 0));
-            for _ in 0..founders + joins + 4 {
-                steps.push((ChurnStep::Install { at: any(rng), protocol }, pause(rng)));
-            }
-            steps.push((ChurnStep::Rest, 0));
-        };
         match scenario {
             Scenario::Mixed => {
                 if rng.random_ratio(3, 4) {
@@ -152,10 +139,7 @@ impl ChurnCase {
                 steps.extend((0..5).map(|_| (ChurnStep::Replace, pause(&mut rng))));
             }
             Scenario::Upgrade => {
-                install(&mut rng, &mut steps, SimProtocol::Agreement);
                 mix(&mut rng, &mut steps, 8);
-                install(&mut rng, &mut steps, SimProtocol::Legacy);
-                install(&mut rng, &mut steps, SimProtocol::Agreement);
             }
             Scenario::Departures => (0..4).for_each(|_| depart(&mut rng, &mut steps)),
             Scenario::RollingUpdate => {
@@ -175,11 +159,10 @@ impl ChurnCase {
                 steps.push((ChurnStep::Force { survivor: any(&mut rng), comes_back: rng.random() }, 0));
             }
         }
-        let protocol =
-            if scenario == Scenario::Upgrade { SimProtocol::Legacy } else { SimProtocol::Agreement };
+        let is_migrating = scenario == Scenario::Upgrade;
         let forgets = matches!(scenario, Scenario::Departures | Scenario::RollingUpdate);
         let forget_after_ms = forgets.then(|| pick(&mut rng, &[5000, 15_000, 30_000]));
-        Self { plan: ChurnPlan { seed, founders, protocol, lease_ms, forget_after_ms }, steps }
+        Self { plan: ChurnPlan { seed, founders, is_migrating, lease_ms, forget_after_ms }, steps }
     }
 }
 

@@ -19,7 +19,6 @@ use crate::base::time::Time;
 use crate::base::voter_set::{Voter, VoterSet, names};
 use crate::interface::{CommandFailure, FailureKind};
 use crate::io::HookAction;
-use crate::sim::SimProtocol;
 use crate::sim::fleet::files::name_of;
 use crate::sim::fleet::{Machine, ObservedHook, describe};
 
@@ -55,7 +54,6 @@ pub struct ChurnJudge {
     pub(super) late_joiners: BTreeSet<String>,
     pub watch_gaps: bool,
     pub is_forced: bool,
-    pub(super) has_mixed_releases: bool,
     /// True if the operator's word was wrong, so that two machines may hold an item for a while.
     pub may_overlap: bool,
 }
@@ -145,7 +143,7 @@ impl ChurnWorld {
     /// Checks the founding of a set that a machine has begun to use.
     pub(super) fn check_founding(&mut self, at: usize, set: &VoterSet) {
         self.judge.foundings.insert(set.founding.id);
-        if self.judge.foundings.len() == 1 || self.judge.is_forced || self.judge.has_mixed_releases {
+        if self.judge.foundings.len() == 1 || self.judge.is_forced {
             return;
         }
 
@@ -208,9 +206,6 @@ impl ChurnWorld {
             at >= self.founders || self.founders - founders_with_set < majority(self.founders);
         // A removed server without a disk would join again.
         let stays = !self.judge.may_be_removed(&name_of(at));
-        if self.fleet.machines[at].protocol == SimProtocol::Legacy {
-            return stays;
-        }
         stays && is_founder_safe && sets.iter().all(|set| holds(&set.voters) && set.former.iter().all(holds))
     }
 
@@ -280,11 +275,6 @@ impl ChurnWorld {
                     holders.len()
                 ));
             }
-        }
-        if members.iter().any(|member| member.protocol == SimProtocol::Legacy) {
-            return first
-                .voter_set()
-                .map(|_| format!("{} keeps its set beside an older release", first.name));
         }
         let Some(set) = first.voter_set().filter(|set| set.is_settled()) else {
             return Some("there is no settled set".into());
@@ -361,7 +351,7 @@ impl ChurnWorld {
             Request::Reload | Request::Hinted => false,
         };
         // A new founding ends what operators have said about votes, and `--force` may lose edits.
-        let is_judged = !self.judge.is_forced && !self.judge.has_mixed_releases;
+        let is_judged = !self.judge.is_forced;
         match self.judge.requests.iter().find(is_lost) {
             Some(lost) if is_judged => {
                 self.fleet.fail("P9", format!("{:?} was acknowledged, and does not hold", lost.request));

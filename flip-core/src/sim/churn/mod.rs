@@ -23,7 +23,6 @@ pub use self::operator::set_vote;
 pub use self::world::ChurnWorld;
 use super::Violation;
 use super::fleet::Fleet;
-use crate::sim::SimProtocol;
 
 /// A cluster, and what happens to it.
 #[derive(Clone, Debug)]
@@ -40,8 +39,8 @@ pub struct ChurnPlan {
     pub seed: u64,
     /// The servers in the first config file.
     pub founders: usize,
-    /// The protocol of the release that new machines run.
-    pub protocol: SimProtocol,
+    /// True if the founders begin with the state of 0.1.0, which has no voter set (V17).
+    pub is_migrating: bool,
     pub lease_ms: u64,
     pub forget_after_ms: Option<u64>,
 }
@@ -89,14 +88,6 @@ impl ChurnCase {
             longest_gap: world.longest_gap,
             excuses,
         }
-    }
-
-    /// Returns the case with members that change their voters under rule R9.
-    #[must_use]
-    pub fn under_legacy_rule(mut self) -> Self {
-        self.plan.protocol = SimProtocol::Legacy;
-        self.steps.retain(|(step, _)| !matches!(step, ChurnStep::Install { .. }));
-        self
     }
 
     /// Returns the case without the steps that `still_fails` does not need.

@@ -13,7 +13,6 @@ use crate::interface::Input;
 use crate::io::Command;
 use crate::node::Node;
 use crate::report::hint::{HintStep, StepPrecondition};
-use crate::sim::SimProtocol;
 use crate::sim::fleet::files::{founder_file, joiner_file, name_of};
 use crate::sim::fleet::{Disk, WRITE_TIME};
 
@@ -101,7 +100,6 @@ impl ChurnWorld {
             }
             ChurnStep::Rest => self.end(),
             ChurnStep::Replace => self.replace_oldest(),
-            ChurnStep::Install { at, protocol } => self.install(*at, *protocol),
             ChurnStep::Force { survivor, comes_back } => self.force(*survivor, *comes_back),
         }
     }
@@ -256,25 +254,6 @@ impl ChurnWorld {
             self.fleet.fail("V12", format!("the removal of {id} has failed without a fault"));
         }
         self.run_until(60_000, |world| world.fleet.machines[oldest].node.is_none());
-    }
-
-    fn install(&mut self, number: usize, protocol: SimProtocol) {
-        self.protocol = protocol;
-        self.judge.has_mixed_releases = true;
-        let others: Vec<_> = self
-            .fleet
-            .running()
-            .into_iter()
-            .filter(|at| self.fleet.machines[*at].protocol != protocol)
-            .collect();
-        let Some(at) = choose(&others, number) else { return };
-        self.fleet.machines[at].protocol = protocol;
-        let asked_at = self.fleet.now;
-        self.fleet.feed(at, Input::Leave);
-        self.run_until(30_000, |world| {
-            let machine = &world.fleet.machines[at];
-            machine.node.is_some() && machine.node_since > asked_at
-        });
     }
 
     fn force(&mut self, survivor: usize, comes_back: bool) {

@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::ChurnPlan;
 use super::judge::ChurnJudge;
 use crate::interface::StopReason;
-use crate::sim::SimProtocol;
 use crate::sim::fleet::files::{address_of, founder_file, name_of};
 use crate::sim::fleet::{Exit, Fleet, Foul, FoulKind, Mode, Observation};
+use crate::wire::stored::StoredVoterState;
 
 /// How soon the service manager starts a daemon that has ended.
 const RESTART_DELAY: Duration = Duration::from_millis(100);
@@ -22,8 +22,6 @@ pub struct ChurnWorld {
     pub lease_ms: u64,
     pub(super) forget_after_ms: Option<u64>,
     pub(super) file_version: u64,
-    /// The protocol of the release that new machines run.
-    pub(super) protocol: SimProtocol,
     pub judge: ChurnJudge,
     pub lost_disks: usize,
     /// The longest time for which an item had no holder during a rolling replacement.
@@ -39,13 +37,15 @@ impl ChurnWorld {
             lease_ms: plan.lease_ms,
             forget_after_ms: plan.forget_after_ms,
             file_version: 1,
-            protocol: plan.protocol,
             judge: ChurnJudge::default(),
             lost_disks: 0,
             longest_gap: Duration::ZERO,
         };
         for at in 0..plan.founders {
             world.add_machine(founder_file(at, plan.founders, &world.timings(), 1));
+            if plan.is_migrating {
+                world.fleet.machines[at].disk.voter = StoredVoterState::Listed;
+            }
         }
         world
     }
@@ -54,7 +54,6 @@ impl ChurnWorld {
     pub(super) fn add_machine(&mut self, file: String) -> usize {
         let at = self.fleet.machines.len();
         self.fleet.add_machine(name_of(at), address_of(at), file);
-        self.fleet.machines[at].protocol = self.protocol;
         at
     }
 
@@ -132,9 +131,6 @@ impl Mode for ChurnWorld {
         match foul.kind {
             FoulKind::SecondHolder | FoulKind::LowToken if self.judge.may_overlap => {
                 Some("A6 (two holders or a lower token after forced-out servers returned)")
-            }
-            FoulKind::MissingToken if self.judge.has_mixed_releases => {
-                Some("R9 (a lease from before the upgrade had no token)")
             }
             _ => None,
         }

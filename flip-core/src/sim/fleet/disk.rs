@@ -29,7 +29,7 @@ pub struct Disk {
     pub(super) address: Option<SocketAddr>,
     pub(crate) members: Vec<SocketAddr>,
     pub(crate) generation: Option<u64>,
-    pub(super) voter: StoredVoterState,
+    pub(in crate::sim) voter: StoredVoterState,
     pub(crate) lease: Option<Duration>,
     pub(crate) keys: Option<StoredKeys>,
     flags: Option<StoredFlags>,

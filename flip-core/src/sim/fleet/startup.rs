@@ -16,8 +16,7 @@ use crate::interface::Input;
 use crate::lifecycle::{Lifecycle, LifecycleInput, LifecycleOutput, NodeRun, Server, ServerFile, WaitReason};
 use crate::node::setup::NodeSetup;
 use crate::node::{Node, Start};
-use crate::sim::{SimProtocol, scale};
-use crate::wire::stored::StoredVoterState;
+use crate::sim::scale;
 
 /// The key of all machines.
 pub(crate) const KEY: ClusterKey = ClusterKey([3; 32]);
@@ -208,9 +207,6 @@ impl Fleet {
             .startup(&mut local, &|addr| addr.ip() == machine.addr.ip())
             .map_err(|why| why.to_string())?;
 
-        if machine.protocol == SimProtocol::Legacy {
-            machine.disk.voter = StoredVoterState::OlderRelease;
-        }
         let wall_clock_ms = self.now.as_nanos() / 1_000_000;
         let generation = Start::next_generation(machine.disk.generation, wall_clock_ms);
         let setup = server.node_setup(NodeRun {

@@ -157,24 +157,8 @@ fn the_same_case_gives_the_same_timeline() {
     assert_eq!(case.run(true).timeline, case.run(true).timeline);
 }
 
-/// Shows that the judge can fail, and why the voters change by agreement.
-#[test]
-fn under_the_legacy_rule_a_replacement_costs_leases() {
-    let fails = |case: &ChurnCase| case.run(false).violations.iter().any(|broken| broken.promise == "V7");
-    let case = ChurnCase::draw(10).under_legacy_rule();
-    assert!(fails(&case));
-    let steps = case.steps.len();
-    assert!(case.shrink(fails).steps.len() < steps);
-}
-
 const fn three_founders() -> ChurnPlan {
-    ChurnPlan {
-        seed: 1,
-        founders: 3,
-        protocol: SimProtocol::Agreement,
-        lease_ms: 4000,
-        forget_after_ms: None,
-    }
+    ChurnPlan { seed: 1, founders: 3, is_migrating: false, lease_ms: 4000, forget_after_ms: None }
 }
 
 /// Returns three founders at rest.

@@ -14,7 +14,7 @@ fn finds_second_holder(mode: &impl Mode) -> bool {
 #[test]
 fn a_planted_second_holder_fails_every_mode() {
     assert!(finds_second_holder(&Admin));
-    assert!(finds_second_holder(&Churn { is_legacy: false }));
+    assert!(finds_second_holder(&Churn));
     assert!(finds_second_holder(&Orchestrator { left_out: Vec::new() }));
     assert!(finds_second_holder(&Week::Files));
     assert!(finds_second_holder(&Week::Story));

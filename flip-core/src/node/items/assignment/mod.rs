@@ -240,9 +240,7 @@ impl Items {
         }
 
         let rules = self.eligibility_rules(base, system, usable, base.cx.now);
-        // *Steady* placement leaves items with their present holders. It is used only if the
-        // releases of all members that are up support it.
-        let placed = rules.place(homes, base.members.uses_steady_placement(&base.cx));
+        let placed = rules.place(homes);
         debug_assert!(
             base.cx.config.systems[system].kind == SystemKind::Replicate
                 || placed.away_items().all(|item| placed.holders(item).len() <= 1),

@@ -21,8 +21,6 @@ use crate::node::items::fitness::FitnessTracker;
 use crate::node::items::fitness::peers;
 use crate::node::items::table::ItemTable;
 
-/// The first feature version whose placement heeds the stages.
-const STAGES_VERSION: u16 = 7;
 /// How long a member waits for a predecessor to stop, before it takes its share from all.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// An update is over, or there is none, if no predecessor has stopped for this long.
@@ -137,12 +135,12 @@ impl FitnessTracker {
         assignment: &Assignment,
         proven_at: Option<Time>,
     ) {
-        let LowerLayers { cx, members, .. } = base;
+        let cx = &base.cx;
         // A process may inherit the systems of an earlier one with its id, before it declares them.
         let may_get_items =
             cx.program_systems.served().next().is_some() || !cx.config.my().systems.is_empty();
 
-        let mut stage = match proven_at {
+        let stage = match proven_at {
             None if may_get_items => MemberStage::Probation,
             Some(at) if self.awaits_handover(base, table, assignment, at) => MemberStage::AwaitingHandover,
             _ if !self.rollout.has_predecessors() => MemberStage::Established,
@@ -151,10 +149,6 @@ impl FitnessTracker {
         };
         self.rollout.is_wait_over = proven_at.is_some() && stage != MemberStage::AwaitingHandover;
 
-        // An older release would place the items in another way than the members that read stages.
-        if cx.others().any(|server| members.answers_below_version(server, STAGES_VERSION)) {
-            stage = MemberStage::Established;
-        }
         if std::mem::replace(&mut self.rollout.published_stage, stage) != stage {
             table.facts_dirty = true;
             table.own_change_affects_placement = true;

@@ -33,7 +33,7 @@ use crate::interface::{Effect, ResourceCopy};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
-use crate::wire::items::{FoundCopy, ItemMessage, ProbeAnswer, RESOURCE_PROBE_VERSION};
+use crate::wire::items::{FoundCopy, ItemMessage, ProbeAnswer};
 
 /// As often as the preflight of a service.
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
@@ -146,7 +146,7 @@ impl ServiceCopies {
     fn report_to_all(&self, base: &mut LowerLayers, id: ItemId) {
         let Some(answer) = self.answer(&base.cx, id) else { return };
         for server in base.members.up_others(&base.cx) {
-            send(base, server, &answer);
+            base.cx.send_item_message(server, &answer);
         }
     }
 
@@ -258,7 +258,7 @@ impl Items {
         // The report that a copy has ended may be lost.
         let reported = self.copies.all(base).filter(|(_, server, _)| *server != base.cx.config.me);
         for (at, server) in Vec::from_iter(reported.map(|(at, server, _)| (at, server))) {
-            send(base, server, &ItemMessage::ProbeQuestion(base.cx.item_id(at).0));
+            base.cx.send_item_message(server, &ItemMessage::ProbeQuestion(base.cx.item_id(at).0));
             base.cx.timers.set_earlier(NodeTimer::ResourceProbes, base.cx.now + COPY_INTERVAL);
         }
     }
@@ -425,7 +425,7 @@ impl Items {
         first.asked_at.get_or_insert(base.cx.now);
 
         for server in Vec::from_iter(silent_servers(base, at, first)) {
-            send(base, server, &ItemMessage::ProbeQuestion(id.0));
+            base.cx.send_item_message(server, &ItemMessage::ProbeQuestion(id.0));
         }
         base.retry_step_later(at);
     }
@@ -445,7 +445,7 @@ fn has_joined_system(old: &Config, new: &Config, at: ItemRef) -> bool {
     before.is_some_and(|system| !old.takes_part(old.me, system))
 }
 
-/// Returns the servers whose answer a first start lacks. One of an older release cannot give any.
+/// Returns the servers whose answer a first start lacks.
 fn silent_servers<'a>(
     base: &'a LowerLayers,
     at: ItemRef,
@@ -455,13 +455,6 @@ fn silent_servers<'a>(
     cx.others().filter(move |server| {
         cx.config.takes_part(*server, at.system)
             && members.view.is_live(*server)
-            && !members.answers_below_version(*server, RESOURCE_PROBE_VERSION)
             && !first.answered.contains(&cx.hash_of(*server))
     })
-}
-
-fn send(base: &mut LowerLayers, server: usize, message: &ItemMessage) {
-    if base.members.has_feature_version(server, RESOURCE_PROBE_VERSION) {
-        base.cx.send_item_message(server, message);
-    }
 }

@@ -25,8 +25,6 @@ use crate::node::items::host::copies::CopyBlocker;
 use crate::node::items::moves::holder_probe::ProbeDecision;
 use crate::node::membership::cases::OPPOSING_BALLOT_WINDOWS;
 use crate::rules::view::Liveness;
-use crate::wire::items::ITEM_MESSAGE_VERSION;
-use crate::wire::voters::AGREEMENT_VERSION;
 
 /// How long an item of a new system waits for a voter to write its home to the catalog. It is
 /// longer than the first voters may take for that.
@@ -326,10 +324,8 @@ impl Items {
 /// `OPPOSING_BALLOT_WINDOWS` suspicion windows, so after that time all older ones have expired.
 fn is_drained_and_heard_by_voters(base: &LowerLayers, holder: usize, decided_at: Time, now: Time) -> bool {
     let LowerLayers { cx, members, gossip, .. } = base;
-    // The holder learns from the others that this node is alive only if the holder is a voter, and
-    // older releases do not act on that.
-    let will_release =
-        cx.config.voters.contains(&holder) && !members.answers_below_version(holder, ITEM_MESSAGE_VERSION);
+    // The holder learns from the others that this node is alive only if the holder is a voter.
+    let will_release = cx.config.voters.contains(&holder);
 
     gossip.is_drained(cx, holder)
         && will_release
@@ -338,8 +334,7 @@ fn is_drained_and_heard_by_voters(base: &LowerLayers, holder: usize, decided_at:
 }
 
 /// Blocks an item while another server still runs its service (the commands under `first`). That
-/// applies only to a `Shard` system, whose items have one holder each. A server of an older release
-/// is not waited for: that server itself waits for its successor, so neither would go on.
+/// applies only to a `Shard` system, whose items have one holder each.
 fn running_service_blocker(base: &LowerLayers, at: ItemRef) -> Option<AcquireBlocker> {
     let system = &base.cx.config.systems[at.system];
     let is_exclusive = system.kind == SystemKind::Shard && !system.items[at.item].first.is_empty();
@@ -349,7 +344,6 @@ fn running_service_blocker(base: &LowerLayers, at: ItemRef) -> Option<AcquireBlo
 
     let running_on = base.other_reporters(at).find(|server| {
         base.members.is_up_and_responsive(*server)
-            && !base.members.answers_below_version(*server, AGREEMENT_VERSION)
             && matches!(base.published_state(*server, at), Some(ItemState::Active | ItemState::Releasing))
     });
     running_on.map(AcquireBlocker::ServiceStillRunning)

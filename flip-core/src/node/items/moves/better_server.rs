@@ -11,8 +11,7 @@
 //!   failing checks at short intervals meanwhile.
 //!
 //! The holder's published fitness is the request, and the takeover is the answer, so this needs no
-//! message. A server of an older release acts at once, on either side. If the successor does not
-//! take the item in time, the holder releases it, and the successor no longer waits.
+//! message. If the successor does not take the item in time, the holder releases it, and the successor no longer waits.
 //!
 //! The rule does not apply if an item must not be on two servers for a moment (a lease, a role,
 //! `first`), or if the holder has to release all its items.

@@ -4,7 +4,7 @@
 //! stopped. That concerns:
 //!
 //! - items without a lease, which ask no voter
-//! - all items, while a member may run an older release or another config file of the same version
+//! - all items, while a member may run another config file of the same version
 //!
 //! Each voter also refuses the leases of the items for which it would wait itself.
 
@@ -26,7 +26,6 @@ use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
 use crate::rules::lease::{max_requested_lease, quarantine_duration};
 use crate::rules::view::Liveness;
-use crate::wire::definitions::DEFINITION_VERSION;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A holder begins to stop a redefined item when it gets the config. The news of that may arrive
@@ -102,10 +101,8 @@ impl FormerDefinitions {
         changed.extend(
             script_systems(new).filter(is_new).flat_map(|system| system.items.iter().map(|item| item.id)),
         );
-        let LowerLayers { cx, members, .. } = &*base;
-        let do_voters_decide = !may_files_differ
-            && cx.voting.set().is_some()
-            && cx.others().all(|server| members.has_feature_version(server, DEFINITION_VERSION));
+        let cx = &base.cx;
+        let do_voters_decide = !may_files_differ && cx.voting.set().is_some();
         for id in changed {
             // An item that comes back under its name runs again, so its mere presence means
             // nothing.

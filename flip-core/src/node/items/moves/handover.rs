@@ -90,8 +90,7 @@ impl Items {
         }
 
         // The successor's request proves that it is claiming the lease, so the item will not be
-        // left without a holder. No request is awaited if this node must release all its items, or
-        // if the successor runs an older release.
+        // left without a holder. No request is awaited if this node must release all its items.
         let successor_blocker = match self.handover_request_status(base, at, now) {
             HandoverRequestStatus::Received => None,
             HandoverRequestStatus::Awaited => {

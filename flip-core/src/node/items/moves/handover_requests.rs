@@ -6,8 +6,7 @@
 //! while the two servers still placed the item differently, nobody would take it. A request proves
 //! that the successor is claiming the item.
 //!
-//! A holder that must release all its items (it is drained, inactive or leaving) does not wait, and
-//! neither does one whose successor runs an older release.
+//! A holder that must release all its items (it is drained, inactive or leaving) does not wait.
 
 use std::time::Duration;
 
@@ -65,7 +64,7 @@ impl Items {
         let Some(&successor) = self.assignment.assigned_holders(base, at).first() else {
             return HandoverRequestStatus::NotAwaited;
         };
-        if !members.reads_item_messages(successor) || gossip.must_release_all(cx, members, cx.config.me) {
+        if gossip.must_release_all(cx, members, cx.config.me) {
             return HandoverRequestStatus::NotAwaited;
         }
 
@@ -99,7 +98,7 @@ impl HandoverRequests {
     }
 
     /// Sends the requests that `request_handover` has queued while the node handled its present
-    /// input. A holder that runs an older release ignores them.
+    /// input.
     pub(crate) fn send_handover_requests(&mut self, base: &mut LowerLayers) {
         for (holder, ids) in std::mem::take(&mut self.by_holder) {
             for part in ids.chunks(limits::CLAIMS_PER_DATAGRAM) {

@@ -179,7 +179,7 @@ impl Items {
 
     /// Tells the voters, and the servers to which the items belong, that items are gone from here.
     pub(crate) fn send_releases(&mut self, base: &mut LowerLayers) {
-        base.leases.combine_releases(&base.cx, &base.members);
+        base.leases.combine_releases();
         let holders: Vec<_> =
             base.leases.pending_releases.iter().map(|release| self.next_holders(base, release)).collect();
         base.leases.send_releases(&mut base.cx, &holders);
@@ -271,7 +271,7 @@ fn next_lease_round(
     let has_claims = leases.holder.count() > 0;
     let interval = leases.renewal_interval(cx);
     let renewals = voters.filter_map(|voter| leases.next_renewal(cx, members, voter));
-    let renewals = renewals.chain(leases.next_round(cx, members));
+    let renewals = renewals.chain(leases.next_round(cx));
 
     // The node notices that it was paused by a timer that fires late. If all servers probe each
     // other, the probe timers serve for that. Otherwise a holder needs this timer, unless the

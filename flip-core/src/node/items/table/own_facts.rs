@@ -69,8 +69,7 @@ fn facts_interval(base: &LowerLayers) -> Duration {
         return for_servers;
     }
 
-    // The list of items may not fit into a datagram. Publishing it is also costly for a receiver of
-    // an older release, which then takes a step of every item.
+    // The list of items may not fit into a datagram.
     let for_items = limits::PER_ITEM_FACTS_INTERVAL * u32::try_from(items).unwrap_or(u32::MAX);
     limits::MIN_LONG_FACTS_INTERVAL.max(for_items).max(for_servers)
 }

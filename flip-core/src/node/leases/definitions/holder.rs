@@ -6,11 +6,11 @@ use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::{NodeLeases, PendingClaim, STOP_POLL_INTERVAL};
 use crate::node::membership::Membership;
 use crate::rules::lease::{ClaimEpoch, ClaimResponse};
-use crate::wire::definitions::{Clearance, DEFINITION_VERSION, DefinitionTerms, DefinitionVote};
+use crate::wire::definitions::{Clearance, DefinitionTerms, DefinitionVote};
 
 impl NodeLeases {
-    /// Returns what a claim says of its definition. The claims of release 0.1.0 cannot name one, so
-    /// there is none without a voter set.
+    /// Returns what a claim says of its definition. Without a voter set, a claim cannot
+    /// name one.
     pub(in crate::node::leases) fn definition_terms(
         &self,
         cx: &Ctx,
@@ -47,11 +47,9 @@ impl NodeLeases {
     pub(in crate::node::leases) fn lacks_definition_vote(
         &self,
         cx: &Ctx,
-        members: &Membership,
         (voter, position): (usize, usize),
     ) -> bool {
-        self.definitions.named.lacks_answer_of(position, voter, cx.now)
-            && reads_definitions(cx, members, voter)
+        self.definitions.named.lacks_answer_of(position, voter, cx.now) && cx.voting.set().is_some()
     }
 
     pub(crate) fn on_definition_vote(&mut self, cx: &mut Ctx, voter: usize, vote: &DefinitionVote) {
@@ -78,14 +76,13 @@ impl NodeLeases {
     }
 
     /// Lets the items start whose kept definitions a quorum has cleared.
-    pub(in crate::node::leases) fn count_clearances(&mut self, cx: &mut Ctx, members: &Membership) {
+    pub(in crate::node::leases) fn count_clearances(&mut self, cx: &mut Ctx) {
         let kept = self.pending_claims.keys().filter(|position| self.definitions.named.is_kept(**position));
         for position in Vec::from_iter(kept.copied()) {
             let named = &self.definitions.named;
             // An older voter cannot object. Beside one, the reports hold the item back as before.
-            let has_cleared = |voter| {
-                named.is_cleared_by(position, voter, cx.now) || !reads_definitions(cx, members, voter)
-            };
+            let has_cleared =
+                |voter| named.is_cleared_by(position, voter, cx.now) || !cx.voting.set().is_some();
             let Some(epoch) = self.holder.epoch(position).filter(|_| self.holder.is_quorum(has_cleared))
             else {
                 continue;
@@ -105,14 +102,9 @@ impl NodeLeases {
     /// Repeats the claims whose former definition a voter still has, because it was down.
     pub(crate) fn claim_missed_definitions(&mut self, cx: &Ctx, members: &Membership, voter: usize) {
         let revised = self.definitions.named.revised().filter(|_| members.view.is_up(voter));
-        let missed = revised.filter(|position| self.lacks_definition_vote(cx, members, (voter, *position)));
+        let missed = revised.filter(|position| self.lacks_definition_vote(cx, (voter, *position)));
         for position in Vec::from_iter(missed) {
             self.pending_claims.entry(position).or_insert(PendingClaim::new(cx.now));
         }
     }
-}
-
-/// A voter counts as new until it says otherwise. If it is old, it ignores the message.
-pub(in crate::node::leases) fn reads_definitions(cx: &Ctx, members: &Membership, voter: usize) -> bool {
-    cx.voting.set().is_some() && !members.has_stated_version_below(voter, DEFINITION_VERSION)
 }

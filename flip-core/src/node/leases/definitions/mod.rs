@@ -14,7 +14,6 @@ use crate::node::channel::ctx::Ctx;
 use crate::node::leases::NodeLeases;
 use crate::rules::lease::definitions::{NamedDefinitions, PromisedDefinitions};
 
-pub(super) use self::holder::reads_definitions;
 pub(super) use self::voter::ClaimedDefinition;
 
 #[derive(Default)]

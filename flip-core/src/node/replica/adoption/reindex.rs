@@ -48,7 +48,7 @@ impl ReplicaManager {
             let voters = config.voters.iter().map(|voter| config.servers.hash_at(*voter));
             AgreedVoters { founding: set.founding.id, voters: voters.collect() }
         });
-        self.follow_listed_voters(cx, leases, old);
+        Self::follow_listed_voters(cx, leases, old);
 
         // An added item may get the slot of a removed one, so the leases forget those at once.
         leases.forget_items(&cx.item_index.apply(index_map, &config));

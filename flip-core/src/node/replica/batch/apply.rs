@@ -50,8 +50,7 @@ impl Replica {
                 changes.set_mode(&mut self.catalog, (system, item), *mode, stamp);
                 Ok(format!("item {system}/{item} is set to {}", mode.name()))
             }
-            // Older releases read the voters from the catalog, so the set on which the voters have
-            // agreed is copied there.
+            // The goal and a later founding start from the list in the catalog.
             RequestedChange::CopyVoters(voters) => {
                 let stamp = self.next_stamp(changes);
                 changes.copy_voters(&mut self.catalog, voters, stamp);

@@ -19,6 +19,7 @@ use crate::catalog::{CatalogKey, CatalogTransaction, ComposedConfig, EntryWarnin
 use crate::config::{Config, System};
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::admit::{AcceptedChange, Admission, TentativeChange};
+use crate::node::replica::voter_edits::HeldVoterEdit;
 use crate::node::replica::{AnswerAfter, EditRequest, EditWaiter, Replica, RequestedChange, voter_edits};
 
 /// What the requests of a batch have come to so far.
@@ -83,12 +84,12 @@ impl Replica {
             requests = self.apply_together(base, requests, draft);
         }
 
-        let was_proposing = self.voter_changes.is_proposing();
+        let was_holding = self.held_voter_edit.is_some();
         let mut held = Vec::new();
         for request in requests {
-            // A new proposal is mostly agreed at once, and would refuse the next one until then.
-            let follows_proposal = !was_proposing && self.voter_changes.is_proposing();
-            if follows_proposal || self.must_wait(&request) {
+            // An edit of the voters is mostly released at once, and would refuse the next one until then.
+            let follows_voter_edit = !was_holding && self.held_voter_edit.is_some();
+            if follows_voter_edit || self.must_wait(&request) {
                 held.push(request);
             } else {
                 self.apply_alone(base, request, draft);
@@ -149,7 +150,7 @@ impl Replica {
                 self.begin_precheck(base.cx.now, proposal, requests);
                 Vec::new()
             }
-            Ok(Admission::Accepted(_) | Admission::NeedsConsent) | Err(_) => {
+            Ok(Admission::Accepted(_) | Admission::ChangesVoters) | Err(_) => {
                 draft.changes.rollback_to(&mut self.catalog, start);
                 let separate = |request| EditRequest { answers: None, is_separate: true, ..request };
                 requests.into_iter().map(separate).collect()
@@ -205,7 +206,7 @@ impl Replica {
                     return;
                 }
             }
-            Ok((_, Admission::NeedsConsent)) => self.voter_changes.start_proposal(request),
+            Ok((_, Admission::ChangesVoters)) => self.held_voter_edit = Some(HeldVoterEdit::new(request)),
             Ok((_, Admission::NeedsPrecheck(proposal))) => {
                 self.begin_precheck(base.cx.now, proposal, vec![request])
             }

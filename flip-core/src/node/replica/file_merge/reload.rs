@@ -124,7 +124,7 @@ impl ReplicaManager {
 
             if is_ready {
                 // The wait may have used up most of the first deadline, so the edit gets a new one.
-                let deadline = base.cx.now + limits::PROPOSAL_TTL;
+                let deadline = base.cx.now + limits::INTERNAL_EDIT_TIMEOUT;
                 replica.queued.requests.push_back(EditRequest {
                     deadline,
                     answer_after: AnswerAfter::Majority,

@@ -48,7 +48,8 @@ impl ReplicaManager {
         if !edits.is_empty() {
             // Nobody waits for the answer, so this node's own disk is enough for it (`local`). The
             // edit is replicated like any other.
-            let command = Command::Edit { edits, local: true, force: false, timeout: limits::PROPOSAL_TTL };
+            let command =
+                Command::Edit { edits, local: true, force: false, timeout: limits::INTERNAL_EDIT_TIMEOUT };
             self.on_edit_command(base, Requester::Nobody, &command);
         }
     }

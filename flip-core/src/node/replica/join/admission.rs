@@ -118,7 +118,8 @@ impl ReplicaManager {
         edits.extend(correction);
 
         self.joins.attempts.insert(attempt, progress);
-        let command = Command::Edit { edits, local: false, force: false, timeout: limits::PROPOSAL_TTL };
+        let command =
+            Command::Edit { edits, local: false, force: false, timeout: limits::INTERNAL_EDIT_TIMEOUT };
         self.on_edit_command(base, requester, &command);
         JoinResponse::Wait
     }
@@ -202,7 +203,7 @@ impl ReplicaManager {
             // A server without a vote is marked as a spare. So is a server that has found room for
             // a vote, because other members may admit servers at the same time, and each may see
             // the same room. The voters then agree to promote only as many spares as they need.
-            if !file_lists_voters && !inherits_vote && (!votes || base.cx.voter_rule().is_agreed()) {
+            if !file_lists_voters && !inherits_vote && (!votes || base.cx.voting.is_agreed()) {
                 edits.push(Edit::SetNote { name: catalog::spare_vote_note(id), text: Some("true".into()) });
             }
         }

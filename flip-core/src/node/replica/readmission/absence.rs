@@ -98,8 +98,8 @@ impl ReplicaManager {
 
     fn on_absence(&mut self, base: &mut LowerLayers, by: ServerHash, absence: Absence) {
         let LowerLayers { cx, members, .. } = base;
-        // Beside members of an older release, nobody greets.
-        let awaits_greeting = self.may_rejoin(cx) && cx.voter_rule().is_agreed();
+        // Without a catalog, nobody greets.
+        let awaits_greeting = self.may_rejoin(cx) && cx.voting.is_agreed();
 
         let entry = match absence {
             _ if awaits_greeting || members.leaving.is_some() => None,

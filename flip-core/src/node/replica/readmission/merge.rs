@@ -36,7 +36,7 @@ const MAX_FETCHES: usize = 8;
 #[derive(Default)]
 pub(super) struct MergeState {
     /// Bytes that unknown senders have sent since the last request, up to the length of a request.
-    /// A ping of an older release is shorter than that, so a request takes two of those.
+    /// One ping may be shorter than that.
     received_bytes: usize,
     /// The highest floor of the fetched catalogs that left this server's catalog incomplete.
     /// `verify_merge` fetches again if a member reports a higher one.
@@ -130,9 +130,6 @@ impl ReplicaManager {
         let is_blank = replica.completeness.was_blank_at_start() && !replica.completeness.has_caught_up();
         if is_blank || !replica.catalog.is_complete() || theirs.floor() > replica.gapless_count() {
             replica.set_complete(false);
-            // This server was not the only voter after all, so it may have accepted a change of the
-            // voters before its start.
-            self.sole_voter_hash = None;
             let merges = &mut self.readmission.merges;
             merges.floor = merges.floor.max(Some(theirs.floor()));
             if theirs.is_complete() {

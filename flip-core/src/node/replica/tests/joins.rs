@@ -143,9 +143,8 @@ fn servers_join_one_by_one_and_no_lease_is_lost() {
 /// A healthy cluster of three has to survive the loss of its first server.
 #[test]
 fn a_cluster_is_not_healthy_before_those_who_joined_have_their_votes() {
-    // With the agreement, the first one that joins has its vote at once.
+    // The first one that joins has its vote at once.
     waits_for_votes(TestCluster::daemons(18, "a"), "(c: becomes a voter in a few seconds");
-    waits_for_votes(legacy(18, "a"), "(b: becomes a voter in a few seconds; c: becomes a voter");
 }
 
 fn waits_for_votes(mut cluster: TestCluster, problem: &str) {

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{Disk, SECOND, SimProtocol, TestCluster, host_ip};
+use super::{SECOND, SimProtocol, TestCluster, host_ip};
 use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::io::Command;
@@ -208,12 +208,9 @@ fn large_groups_get_their_leases() {
 #[ignore = "sim"]
 fn a_voter_with_an_old_disk_waits_for_the_longest_lease() {
     let (short, long) = (SECOND * 3, SECOND * 15);
-    for how in ["snapshot", "snapshot and old file", "lost", "lost and cut off"] {
+    for how in ["snapshot", "snapshot and old file"] {
         for seed in 0..3 {
-            // With the agreement, a new disk has no vote, so b and c would be no quorum.
-            let is_lost = how.starts_with("lost");
-            let protocol = if is_lost { SimProtocol::Legacy } else { SimProtocol::Agreement };
-            let mut cluster = cluster_with(protocol, seed, short, PLAIN);
+            let mut cluster = cluster_with(SimProtocol::Agreement, seed, short, PLAIN);
             cluster.run(SECOND * 2);
             let snapshot = cluster.machines[1].disk.clone();
             cluster.ask(0, Command::File { text: file("a", 2, long, PLAIN), scripts: Vec::new() });
@@ -224,16 +221,12 @@ fn a_voter_with_an_old_disk_waits_for_the_longest_lease() {
             }
             cluster.power_off(0);
             cluster.power_off(1);
-            cluster.machines[1].disk = if is_lost { Disk::EMPTY } else { snapshot };
+            cluster.machines[1].disk = snapshot;
             if how == "snapshot" {
                 cluster.machines[1].file = file("b", 2, long, PLAIN);
             }
             cluster.start(1);
             let end = cluster.now + quarantine_duration(long);
-            if how == "lost and cut off" {
-                cluster.network.loss_percent = 100;
-                cluster.run(SECOND * 7);
-            }
             cluster.network.loss_percent = 10;
             time_until_taken(&mut cluster, how);
             assert!(

@@ -1,8 +1,7 @@
 //! Host names in a catalog that servers share, while each has its own answers.
 
-use super::{SECOND, TestCluster, legacy};
-use crate::catalog::FEATURE_VERSION;
-use crate::io::Command;
+use super::{SECOND, TestCluster};
+use crate::catalog::OLDEST_PEER_VERSION;
 use crate::wire::message::FeatureVersion;
 
 impl TestCluster {
@@ -52,65 +51,22 @@ fn all_agree_on_a_name_whatever_they_find() {
 }
 
 #[test]
-fn a_name_waits_until_all_servers_can_read_it() {
+fn a_peer_that_is_too_old_is_named_and_stays_up_and_edits_wait_for_it() {
     let mut cluster = TestCluster::daemons(32, "abc");
-    cluster.run(SECOND * 2);
-    let base = &mut cluster[0].parts.base;
-    base.members.on_feature_version(
-        &mut base.cx,
-        1,
-        FeatureVersion { level: FEATURE_VERSION - 1, want: false },
-    );
-    let why = cluster.answer(0, NAMED).expect_err("b cannot read it");
-    assert!(why.contains("b runs an older release, which cannot look up c.example.net"), "{why}");
-    let text = cluster.machines[0].file.replace("10.0.0.3", "c.example.net");
-    assert_ne!(text, cluster.machines[0].file);
-    let requester = cluster.ask(0, Command::File { text, scripts: Vec::new() });
-    cluster.run(SECOND);
-    assert_eq!(cluster.responses[&requester], Err(why), "a file has to wait too");
-    cluster
-        .answer(0, r#"[{"change_server": {"id": "c", "change": {"ip": "10.0.0.3"}}}]"#)
-        .expect("an address");
-    let edits = serde_json::from_str(NAMED).expect("edits");
-    let requester = cluster.ask(0, Command::Edit { edits, local: false, force: true, timeout: SECOND * 3 });
-    cluster.run(SECOND);
-    assert!(cluster.responses[&requester].is_ok(), "the operator may know better");
-}
-
-#[test]
-fn the_newest_key_waits_until_all_servers_can_read_it() {
-    let mut cluster = TestCluster::with_services(serde_json::json!(["db"]));
-    cluster.run(SECOND * 2);
-    let base = &mut cluster[0].parts.base;
-    base.members.on_feature_version(&mut base.cx, 1, FeatureVersion { level: 8, want: false });
-
-    let change = r#"{"checks": [{"type": "tcp", "port": 5432, "start_period": "1m"}]}"#;
-    let edit = format!(r#"[{{"change_item": {{"system": "services", "item": "db", "change": {change}}}}}]"#);
-    let why = cluster.answer(0, &edit).expect_err("b cannot read it");
-    assert!(why.contains("start_period` requires a newer release on b"), "{why}");
-}
-
-#[test]
-fn forget_after_waits_until_all_servers_can_read_it() {
-    let mut cluster = legacy(33, "abc");
-    cluster.run(SECOND * 2);
-    let text = cluster.machines[0].file.replacen('{', r#"{"forget_after": 30000, "#, 1);
-    let requester = cluster.ask(0, Command::File { text, scripts: Vec::new() });
-    cluster.run(SECOND);
-    let why = cluster.responses[&requester].clone().expect_err("the others do not agree on their voters");
-    assert!(why.contains("`forget_after` requires a newer release on b and c"), "{why}");
-}
-
-#[test]
-fn so_does_a_key_in_an_edit_but_not_its_removal() {
-    let mut cluster = legacy(34, "abc");
-    cluster.run(SECOND * 2);
-    let system = cluster[0].config().systems[0].name.clone();
-    let edit = |value: &str| {
-        format!(r#"[{{"change_system": {{"name": "{system}", "change": {{"observe_interval": {value}}}}}}}]"#)
+    cluster.run(SECOND * 20);
+    let state_version = |cluster: &mut TestCluster, level| {
+        let base = &mut cluster[0].parts.base;
+        base.members.on_feature_version(&mut base.cx, 1, FeatureVersion { level, want: false });
     };
 
-    let why = cluster.answer(0, &edit("5000")).expect_err("the others are older");
-    assert!(why.contains("job.observe_interval` requires a newer release on b and c"), "{why}");
-    cluster.answer(0, &edit("null")).expect("that is the way back");
+    state_version(&mut cluster, OLDEST_PEER_VERSION - 1);
+    let status = cluster[0].status(cluster.now);
+    assert_eq!(Vec::from_iter(status.problems()), ["b runs a flip before 0.1.5, and has to be upgraded"]);
+    assert_eq!(status.live, 3);
+    let why = cluster.answer(0, NAMED).expect_err("b may not follow");
+    assert!(why.contains("flip is older than 0.1.5 on b"), "{why}");
+
+    state_version(&mut cluster, OLDEST_PEER_VERSION);
+    assert!(cluster[0].status(cluster.now).healthy());
+    cluster.answer(0, NAMED).expect("the last release follows");
 }

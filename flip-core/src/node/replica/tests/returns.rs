@@ -325,28 +325,6 @@ fn a_majority_of_voters_without_disks_becomes_complete() {
     cluster.answer(1, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
 }
 
-/// Only under the legacy rule does a voter count at once when it has lost its disk.
-#[test]
-fn a_voter_without_its_disk_suggests_no_edit_that_it_refuses() {
-    let mut cluster = legacy(11, "abc");
-    cluster.run(SECOND * 5);
-    cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "z"}}]"#).expect("acknowledged");
-    [0, 2].into_iter().for_each(|at| cluster.power_off(at));
-    cluster.start_without_disk(0);
-    cluster.run(SECOND * 15);
-    let hints = |cluster: &TestCluster, at: usize| cluster[at].status(cluster[at].parts.base.cx.now).hints;
-    let hint = "c does not answer. Start it, or fix the network. If c is permanently gone, run \
-                `flip server remove c`";
-    assert_eq!(hints(&cluster, 0), [format!("{hint} on another server, such as b")]);
-    assert_eq!(hints(&cluster, 1), [hint]);
-    let remove = r#"[{"remove_server": {"id": "c"}}]"#;
-    cluster.answer(0, remove).expect_err("its catalog is incomplete");
-    let asker = cluster.edit(1, remove);
-    cluster.run(SECOND * 5);
-    assert!(cluster.responses[&asker].is_ok(), "{:?}", cluster.responses[&asker]);
-    assert_eq!(hints(&cluster, 0), Vec::<String>::new());
-}
-
 #[test]
 fn a_reload_that_waits_during_a_rejoin_is_answered() {
     let text = |id: &str, items: &str| file(id, 1, items).replace(r#""version": 1"#, r#""reload": "merge""#);

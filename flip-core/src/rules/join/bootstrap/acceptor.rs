@@ -27,8 +27,7 @@ impl<'a> Bootstrap<'a> {
             return Some((refusal, vote_to_store));
         }
 
-        let SeedMessage { nonce, session, digest, vote, .. } =
-            SeedMessage::open(&self.file.config, Question, frame)?;
+        let SeedMessage { nonce, session, vote, .. } = SeedMessage::open(&self.file.config, Question, frame)?;
         if self.may_vote_for(&vote, session) {
             self.own_state.vote.promised = vote.promised;
             // A prepare has no founders, and leaves the accepted ones as they are.
@@ -38,10 +37,7 @@ impl<'a> Bootstrap<'a> {
             codec::encode(&self.own_state.vote, &mut vote_to_store);
         }
 
-        // A request with another digest may be from an older release, which knows only its own
-        // kind.
-        let digest = if digest == self.own_state.digest { digest } else { self.ordered_digest };
-        let response = SeedMessage { nonce, digest, ..self.own_state.clone() };
+        let response = SeedMessage { nonce, ..self.own_state.clone() };
         Some((response.seal(&self.file.config, Answer, self.rng.random()), vote_to_store))
     }
 

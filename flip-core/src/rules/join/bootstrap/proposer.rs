@@ -123,7 +123,7 @@ impl<'a> Bootstrap<'a> {
         let mut addr_by_id = SortedMap::new();
         for (addr, SeedMessage { digest, sender: Founder { id, .. }, .. }) in waiting {
             // The digest is a hash of the settings for bootstrapping, which all seeds must share.
-            if *digest != self.own_state.digest && *digest != self.ordered_digest {
+            if *digest != self.own_state.digest {
                 return Some(if self.settings.is_library {
                     format!(
                         "the seed {id} at {addr} has other `seeds`, `expect`, `profile` or `forget_after`; \

@@ -251,29 +251,20 @@ fn seeds_whose_files_disagree_found_nothing() {
 }
 
 #[test]
-fn the_order_of_the_seeds_counts_only_beside_an_older_release() {
+fn the_order_of_the_seeds_does_not_count() {
     let join =
         |order: &[usize]| json!({ "join": Vec::from_iter(order.iter().map(|n| addr(*n).to_string())) });
-    let rotated: [&[usize]; 3] = [&[1, 0, 2], &[1, 2, 0], &[2, 0, 1, 2]];
-    let equal: [&[usize]; 3] = [&[2, 0, 1]; 3];
+    let orders: [&[usize]; 3] = [&[1, 0, 2], &[1, 2, 0], &[2, 0, 1, 2]];
+    let files: Vec<_> = (0..3).map(|n| file(n, &join(orders[n]))).collect();
+    let mut world = World::new(&files, 1);
+    (0..3).for_each(|n| world.start(n));
 
-    for (orders, older, is_founded) in
-        [(rotated, None, true), (equal, Some(0), true), (equal, Some(1), true), (rotated, Some(0), false)]
-    {
-        let files: Vec<_> = (0..3).map(|n| file(n, &join(orders[n]))).collect();
-        let mut world = World::new(&files, 1);
-        (0..3).for_each(|n| world.start(n));
-        if let Some(process) = older.and_then(|n: usize| world.machines[n].process.as_mut()) {
-            process.own_state.digest = process.ordered_digest;
-        }
-
-        // Server 0 proposes, after a round in which each has found that it may vote.
-        let lookup = [0, 1, 2].map(addr);
-        for (n, steps) in [(1, 4), (2, 4), (0, 40)] {
-            (0..steps).for_each(|_| world.step(n, &lookup));
-        }
-        assert_eq!(world.founders() == "s0s1s2", is_founded, "{orders:?}, {older:?}");
+    // Server 0 proposes, after a round in which each has found that it may vote.
+    let lookup = [0, 1, 2].map(addr);
+    for (n, steps) in [(1, 4), (2, 4), (0, 40)] {
+        (0..steps).for_each(|_| world.step(n, &lookup));
     }
+    assert_eq!(world.founders(), "s0s1s2");
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! Nodes whose configs differ.
 
 use super::*;
-use crate::config::DigestFormat;
 use crate::sim::SimProtocol;
 
 /// Returns a config with three servers and their items in another order, so that each item belongs
@@ -241,27 +240,6 @@ fn who_was_removed_while_it_was_away_lets_go_when_it_is_back() {
         assert_eq!(net.holders_of("z"), [2]);
         assert!(net.hints(2).is_empty());
     }
-}
-
-/// Release a7e94e9 has another digest for a config whose `lease` is the default.
-#[test]
-fn a_server_of_release_a7e94e9_sees_the_same_config() {
-    let mut net = start("abc", &["x", "y"], |config| config.lease = config.timing.lease());
-    let old = &mut net[0].parts.base.cx.content_hashes;
-    assert_ne!(old.in_format(DigestFormat::Listed), old.in_format(DigestFormat::A7e94e9));
-    old.know_only(DigestFormat::A7e94e9);
-    (1..3).for_each(|peer| net[0].parts.base.members.forget_config(peer));
-    net.run(SECOND);
-    net.events.clear();
-    net.run(SECOND * 20);
-    assert!(net.nodes().all(|node| node.parts.base.members.all_have_this_config()));
-    assert!(!net.events.iter().any(|(_, event)| matches!(event, Event::ConfigDiffers { .. })));
-    // The others keep their own digest among themselves.
-    let cx = &net[1].parts.base.cx;
-    assert_eq!(
-        net[1].parts.base.members.content_hash_for(cx, 2),
-        cx.content_hashes.in_format(DigestFormat::Listed)
-    );
 }
 
 #[test]

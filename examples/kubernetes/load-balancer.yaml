@@ -19,7 +19,6 @@ metadata: { name: flip, namespace: flip }
 data:
   cluster.json: |
     {
-      "edition": 2028,
       "key_file": "/etc/flip-key/key",
       "servers": {
         "node1": { "ip": "10.0.0.1", "systems": ["ip"] },

@@ -10,7 +10,6 @@ pub use crate::config::items::{ItemChanges, item_visits};
 pub use crate::config::key_path::{KeyPath, PathStep};
 pub use crate::config::names::check_system_names;
 pub use crate::config::nearest::nearest;
-pub use crate::config::reference::editions::{EDITIONS, sections_of};
 pub use crate::config::reference::kinds::{ValueKind, kinds_of};
 pub use crate::config::scripts::{DECLARES_SETTINGS, SCRIPT_FLAGS, ScriptRules};
 pub use crate::config::secrets::secrets_in_arguments;

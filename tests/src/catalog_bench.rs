@@ -88,7 +88,6 @@ fn placed(items: usize, servers: usize) -> anyhow::Result<Config> {
         .collect();
     let system = json!({ "alive": "memory_up", "down": "memory_down", "data": ["x"] });
     let text = json!({
-        "edition": config::EDITION,
         "id": "s0",
         "key": "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef",
         "servers": list,
@@ -132,7 +131,7 @@ pub(crate) fn set(names: impl Iterator<Item = String>) -> Value {
 }
 
 fn started(servers: usize, items: &[&str], binary: &Path, first: usize) -> anyhow::Result<Local> {
-    let mut local = Local::prepare(binary, servers, 0, items, newest_edition())?;
+    let mut local = Local::prepare(binary, servers, 0, items, Map::new())?;
     (0..first).try_for_each(|n| local.start(n))?;
     for n in 0..first {
         local.watch(n)?.until(LIMIT, |status| status.has_quorum && status.items.len() == items.len())?;
@@ -176,7 +175,7 @@ fn edits(options: &Options, binary: &Path) -> anyhow::Result<f64> {
 fn shown(items: usize, binary: &Path) -> anyhow::Result<(Duration, Duration)> {
     let names: Vec<_> = (0..items).map(|n| format!("i{n}")).collect();
     let names: Vec<_> = names.iter().map(String::as_str).collect();
-    let mut local = Local::prepare(binary, 3, 0, &names, newest_edition())?;
+    let mut local = Local::prepare(binary, 3, 0, &names, Map::new())?;
     (0..3).try_for_each(|n| local.start(n))?;
     local.watch(0)?.until(LIMIT, Status::healthy)?;
     let begin = Instant::now();
@@ -243,9 +242,4 @@ fn synced(items: usize, binary: &Path) -> anyhow::Result<Duration> {
     let wanted = hash(&local, 0).context("no hash of the config")?;
     ensure!(hash(&local, 2) == Some(wanted), "it has another config");
     Ok(took)
-}
-
-/// Returns the key with which a config has the defaults of `flip init`.
-fn newest_edition() -> Map<String, Value> {
-    Map::from_iter([("edition".to_owned(), json!(config::EDITION))])
 }

@@ -68,7 +68,6 @@ impl Scraper {
         let system =
             json!({ "alive": "memory_up", "down": "memory_down", "isolated": "drop", "data": names });
         let settings = Map::from_iter([
-            ("edition".to_owned(), json!(flip_core::config::EDITION)),
             ("profile".to_owned(), json!(profile)),
             ("cluster".to_owned(), json!({ "system": { "items": system } })),
         ]);

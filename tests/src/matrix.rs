@@ -124,7 +124,7 @@ impl Settings {
             isolated: Some(policy),
             lease: dropped.then_some(self.lease),
             orphan: (!dropped).then_some(self.orphan),
-            ..ClusterSpec::like_init(self.hosts, VIPS, &self.profile)
+            ..ClusterSpec::new(self.hosts, VIPS, &self.profile)
         }
     }
 

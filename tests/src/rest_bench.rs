@@ -51,7 +51,7 @@ pub fn run(options: &Options, flip: &Path) -> anyhow::Result<()> {
     println!("| ---: | --- | ---: | ---: | ---: |");
     for &count in &options.addresses {
         for &isolated in &options.policies {
-            let spec = ClusterSpec::like_init(2, 0, &options.profile);
+            let spec = ClusterSpec::new(2, 0, &options.profile);
             let spec = ClusterSpec { arbiters: 1, isolated: Some(isolated), ..spec };
             let cluster = vip_bench::start(spec, count, &json!({}), flip)?;
             // Watching the status of many items would keep the daemons busy.

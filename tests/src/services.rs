@@ -41,8 +41,7 @@ pub fn install_flip(machine: &Machine, program: &Path, config: &Value) -> anyhow
 /// Returns a config with this system as `db`. Servers after the second only vote.
 #[must_use]
 pub fn config(servers: usize, lease: &str, system: &Value) -> Value {
-    let mut config =
-        json!({ "edition": 2028, "key": KEY, "lease": lease, "cluster": { "system": { "db": system } } });
+    let mut config = json!({ "key": KEY, "lease": lease, "cluster": { "system": { "db": system } } });
     for host in 0..servers {
         let systems: &[&str] = if host < 2 { &["db"] } else { &[] };
         config["servers"][name(host)] = json!({ "ip": host_ip(Who::Host(host)), "systems": systems });

@@ -36,18 +36,6 @@ impl Sites {
     /// # Errors
     /// When a lab cannot be built, or a site does not get its address.
     pub fn start(binary: &Path, items: &[Value], systems: &Value) -> anyhow::Result<Self> {
-        Self::launch(binary, Some(flip_core::config::EDITION), items, systems)
-    }
-
-    /// Starts the daemons of an earlier release, with configs that every release can read.
-    ///
-    /// # Errors
-    /// As for [`Self::start`].
-    pub fn start_released(binary: &Path) -> anyhow::Result<Self> {
-        Self::launch(binary, None, &[], &json!({}))
-    }
-
-    fn launch(binary: &Path, edition: Option<u64>, items: &[Value], systems: &Value) -> anyhow::Result<Self> {
         let (lab, scratch) = (Lab::new(HOSTS)?, Scratch::new()?);
         scratch.write("federation.key", &"5a".repeat(32))?;
         let daemons = (0..HOSTS).map(|_| None).collect();
@@ -59,7 +47,7 @@ impl Sites {
             let server = |n: &usize| (server(*n), json!({ "ip": host_ip(Who::Host(*n)), "systems": names }));
             let data = [vec![format!("{}/24", vip(at)).into()], items.to_vec()].concat();
             systems.insert("ip".to_owned(), json!({ "data": data }));
-            let mut config = json!({
+            let config = json!({
                 "key": format!("{at}7").repeat(32),
                 "profile": "fast",
                 "servers": hosts.iter().map(server).collect::<Map<_, _>>(),
@@ -70,9 +58,6 @@ impl Sites {
                 "scripts_dir": concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts"),
                 "federation": { "site": site, "ip": vip(at), "key_file": "federation.key" },
             });
-            if let Some(edition) = edition {
-                config["edition"] = edition.into();
-            }
             sites.scratch.write(&format!("{site}.json"), &config.to_string())?;
         }
         for n in 0..HOSTS {

@@ -39,7 +39,7 @@ pub struct Steps {
 /// # Errors
 /// When a lab cannot be built, or an address does not answer.
 pub fn takeover(count: usize, profile: &str, flip: &Path) -> anyhow::Result<Vec<Steps>> {
-    let cluster = cluster(ClusterSpec::like_init(3, 0, profile), count, flip)?;
+    let cluster = cluster(ClusterSpec::new(3, 0, profile), count, flip)?;
     let clients = Clients::start(cluster.lab(), count)?;
     let wait = |host: fn(usize) -> bool| -> anyhow::Result<Vec<SystemTime>> {
         let end = Instant::now() + NEVER;

@@ -125,11 +125,8 @@ pub(crate) fn cluster(spec: ClusterSpec, count: usize, flip: &Path) -> anyhow::R
 /// Returns the processor time of a daemon with `count` addresses under leases, in milliseconds per
 /// second.
 fn renewals(count: usize, span: Duration, profile: &str, flip: &Path) -> anyhow::Result<f64> {
-    let spec = ClusterSpec {
-        arbiters: 2,
-        isolated: Some(IsolationPolicy::Drop),
-        ..ClusterSpec::like_init(1, 0, profile)
-    };
+    let spec =
+        ClusterSpec { arbiters: 2, isolated: Some(IsolationPolicy::Drop), ..ClusterSpec::new(1, 0, profile) };
     let cluster = cluster(spec, count, flip)?;
     // By then the announcements of the start are over.
     thread::sleep(Duration::from_secs(8));
@@ -145,7 +142,7 @@ fn renewals(count: usize, span: Duration, profile: &str, flip: &Path) -> anyhow:
 /// Returns how many datagrams a client loses in each run while its address moves away, and while it
 /// moves back.
 fn planned(runs: usize, profile: &str, flip: &Path) -> anyhow::Result<(Vec<f64>, Vec<f64>)> {
-    let cluster = Cluster::start(ClusterSpec::like_init(3, 1, profile), flip)?;
+    let cluster = Cluster::start(ClusterSpec::new(3, 1, profile), flip)?;
     cluster.wait_healthy(LIMIT)?;
     let (mut there, mut back) = (Vec::new(), Vec::new());
     for _ in 0..runs {

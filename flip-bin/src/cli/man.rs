@@ -5,9 +5,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::{Arg, Args as _, Command, CommandFactory};
-use flip_core::config::EDITION;
-use flip_core::config::reference::{ConfigSection, DefaultValue, Key};
-use flip_core::internal::sections_of;
+use flip_core::config::reference::{ConfigSection, DefaultValue, Key, sections};
 
 use crate::cli::{Cli, ClientArgs};
 use crate::shared::outcome::Outcome;
@@ -37,7 +35,7 @@ fn render_page() -> std::io::Result<Vec<u8>> {
     let options: String = Cli::command().get_arguments().map(render_argument).collect();
     let shared: String = client_options().get_arguments().map(render_argument).collect();
     let commands: String = Cli::command().get_subcommands().map(|one| render_command("", one)).collect();
-    let config: String = sections_of(Some(EDITION)).iter().map(render_config_section).collect();
+    let config: String = sections().iter().map(render_config_section).collect();
     for part in [
         OPTIONS_HEADING,
         &options,

@@ -18,7 +18,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
-use flip_core::config::{Config, ConfigProblem, EDITION, IsolationPolicy, Item, Severity, edition_changes};
+use flip_core::config::{Config, ConfigProblem, IsolationPolicy, Item, Severity};
 use flip_core::internal::lease::down_budget;
 use flip_core::internal::secrets_in_arguments;
 use flip_core::placement::overloaded_server;
@@ -45,26 +45,21 @@ pub fn run(args: &CheckArgs) -> Outcome {
         Err(ConfigLoadError(text)) => return exit_with(2, &text),
     };
 
-    let mut problems = config.running().warnings.clone();
+    let problems = config.running().warnings.clone();
     if problems.iter().any(|problem| problem.severity == Severity::Error) {
         config::print_problems(&problems);
         return Ok(ExitCode::from(2));
     }
 
-    let mut effect = reload::effect(&config.file, config.stored.as_ref(), &args.state);
-    if let Ok(effect) = &mut effect {
-        problems.append(&mut effect.warnings);
-    }
     config::print_problems(&problems);
-
-    let effect = match effect {
+    let effect = match reload::effect(&config.file, config.stored.as_ref(), &args.state) {
         Ok(effect) => effect,
         Err(refusal) => return exit_with(2, &refusal),
     };
     print_summary(args, &config, problems.len(), &resolved_lines)?;
 
     if config.file.joining.is_none()
-        && let Some(summary) = effect.summary
+        && let Some(summary) = effect
     {
         writeln!(io::stdout(), "{summary}")?;
     }
@@ -147,7 +142,7 @@ fn print_summary(
         writeln!(out, "{line}")?;
     }
 
-    print_advice(bundle)?;
+    print_advice(config)?;
     print_stop_times(config)?;
 
     if bundle.elsewhere {
@@ -176,9 +171,8 @@ fn print_stop_times(config: &Config) -> io::Result<()> {
     Ok(())
 }
 
-/// Prints what is worth knowing about a valid config: its timing, its balance and its edition.
-fn print_advice(bundle: &ConfigBundle) -> io::Result<()> {
-    let ConfigBundle { config, files, .. } = bundle;
+/// Prints what is worth knowing about a valid config: its timing and its balance.
+fn print_advice(config: &Config) -> io::Result<()> {
     let mut out = io::stdout();
 
     let mut items = config.systems.iter().flat_map(|system| &system.items);
@@ -194,15 +188,6 @@ fn print_advice(bundle: &ConfigBundle) -> io::Result<()> {
         let hint = "because placement starts at that server in every system; set `\"spread_systems\": true` to \
              balance the items";
         writeln!(out, "{id} gets more items than other servers, {hint}")?;
-    }
-
-    let changes = edition_changes(&files.source(&files.file()));
-    if !changes.is_empty() {
-        writeln!(
-            out,
-            "with \"edition\": {EDITION}, these defaults would differ:\n  {}",
-            changes.join("\n  ")
-        )?;
     }
 
     Ok(())

@@ -6,7 +6,7 @@
 use std::io::{self, Write};
 
 use flip_core::catalog::Listing;
-use flip_core::config::{self, ConfigSource, ReloadMode, bounds};
+use flip_core::config::{self, ConfigSource, bounds};
 use flip_core::internal::KeyPath;
 use flip_systems::flip::files;
 
@@ -28,11 +28,8 @@ pub fn run(args: &ExportArgs) -> Outcome {
     }
 
     let mut file = list.to_file(local_keys);
-    // Only files that replace each other are ordered by `version`. A file that is merged needs
-    // none.
-    if let Some(root) = file.as_object_mut()
-        && ReloadMode::of(root) == ReloadMode::Merge
-    {
+    // A file needs no `version`.
+    if let Some(root) = file.as_object_mut() {
         root.shift_remove("version");
     }
 

@@ -73,20 +73,12 @@ pub struct DaemonHooks {
     pub service: Option<ServiceNotifier>,
     pub config_key_id: ConfigKeyId,
     pub recorder: OutageRecorder,
-    pub outdated_config: Option<OutdatedConfig>,
     /// Gets the new id of this server if it is renamed.
     pub new_id: Arc<OnceLock<String>>,
     pub watchers: StatusWatchers,
     /// None if the log has all events as records.
     pub story: Option<Story>,
     pub state: TurnState,
-}
-
-/// A config file that was ignored at startup, because the cluster runs a later version.
-#[derive(Clone, Copy)]
-pub struct OutdatedConfig {
-    pub file_version: u64,
-    pub cluster_version: u64,
 }
 
 /// State that the hooks keep from one turn of the event loop to the next.
@@ -250,7 +242,7 @@ impl DaemonHooks {
         let frozen = status.frozen.as_ref();
         let freeze_hint =
             frozen.map(|frozen| freeze_expiry::hint(frozen, self.state.checks_paused, clock::wall_millis()));
-        let other_hints = self.daemon_hints(status).into_iter().map(OperatorHint::new);
+        let other_hints = self.daemon_hints().into_iter().map(OperatorHint::new);
 
         DaemonDetails {
             privileges: self.privileges.status.clone(),
@@ -261,13 +253,10 @@ impl DaemonHooks {
     }
 
     /// Returns the hints (advice for the operator) about what the node cannot see.
-    fn daemon_hints(&self, status: &Status) -> Vec<String> {
+    fn daemon_hints(&self) -> Vec<String> {
         let mut hints = Vec::new();
         if let Some(missing) = &self.state.missing_privileges_hint {
             hints.push(missing.clone());
-        }
-        if let Some(outdated) = self.outdated_config_hint(status) {
-            hints.push(outdated);
         }
         hints.extend(self.storage_problems.hints());
         hints.extend(self.drop_ins.as_ref().and_then(DropIns::hint));
@@ -276,23 +265,6 @@ impl DaemonHooks {
             hints.extend(federation.hints());
         }
         hints
-    }
-
-    /// Returns a hint if the config file on this host is older than the config that the cluster
-    /// runs, as after an operator has restored an old copy. The hint ends when the cluster's
-    /// version changes.
-    fn outdated_config_hint(&self, status: &Status) -> Option<String> {
-        let OutdatedConfig { file_version: own, cluster_version: running } = self.outdated_config?;
-        let is_still_ignored = status.catalog.as_ref().is_some_and(|catalog| catalog.version == running);
-        if !is_still_ignored {
-            return None;
-        }
-
-        Some(format!(
-            "the local config file is ignored: it has version {own}, but the cluster runs version \
-             {running}. To apply the file, set `\"version\": {}` in it and run `flip reload`",
-            running + 1
-        ))
     }
 
     /// Updates the hint about privileges that a new config needs, and logs it if it has changed.

@@ -71,7 +71,7 @@ use crate::shared::outcome::{Failure, Outcome};
 use crate::shared::service::ServiceNotifier;
 use api::{AccessControl, ApiContext, TcpApiListener, UnixApiListener};
 use federation::FederationHandle;
-use hooks::{DaemonHooks, OutdatedConfig, TurnState};
+use hooks::{DaemonHooks, TurnState};
 use item_commands::ItemCommands;
 use outages::OutageRecorder;
 use privileges::RetainedPrivileges;
@@ -180,7 +180,6 @@ struct Daemon {
     paths: DaemonPaths,
     server: StartingServer,
     privileges: RetainedPrivileges,
-    outdated_config: Option<OutdatedConfig>,
     /// The items that the outage log covered in the previous run.
     watched_items: BTreeSet<String>,
 }
@@ -207,21 +206,14 @@ impl Daemon {
             .map_err(|invalid| Failure { code: EXIT_INVALID_CONFIG, error: invalid.into() })?;
         let watched_items = outages::watched_item_names(previous_config.as_ref().unwrap_or(&startup.config));
 
-        let cluster_version = startup.catalog.file().version;
-        // A file that replaces the config, and is not merged into it, is ignored if its version is
-        // lower than the cluster's. A file for joining is empty, and so has no version to compare.
-        let is_outdated = !file.is_empty() && !local.merges_file() && file.version < cluster_version;
-        let outdated_config =
-            is_outdated.then_some(OutdatedConfig { file_version: file.version, cluster_version });
-
         // Keep the privileges that the cluster's config needs. A file that is yet to be merged into
         // that config may need further ones, which could not be regained later.
         let mut plan = startup.config.privilege_plan();
-        if bundle.local.merges_file() {
+        if !file.is_empty() {
             plan = privileges::combine(plan, bundle.config.privilege_plan());
         }
         let privileges = privileges::drop_privileges(plan, &paths)?;
-        Ok(Self { bundle, startup, paths, server, privileges, outdated_config, watched_items })
+        Ok(Self { bundle, startup, paths, server, privileges, watched_items })
     }
 
     /// Starts the log, and writes the warnings about the config file.
@@ -247,7 +239,7 @@ impl Daemon {
 
     /// Starts the node, the API and the background tasks, and runs until the node stops.
     async fn run(self, config_dir: &Path, log_format: LogFormat) -> Outcome {
-        let Self { bundle, startup, paths, server, privileges, outdated_config, watched_items } = self;
+        let Self { bundle, startup, paths, server, privileges, watched_items } = self;
         // The items matter more than the service manager, so start even if it is unreachable.
         let service = ServiceNotifier::from_environment().unwrap_or_else(|error| {
             tracing::warn!("{error:#}; continuing without notifications");
@@ -294,7 +286,6 @@ impl Daemon {
         let reloader = ConfigReloader::new(
             bundle.files,
             bundle.local,
-            bundle.known,
             Arc::clone(&engine),
             plugins.clone(),
             access,
@@ -330,7 +321,6 @@ impl Daemon {
             service,
             config_key_id: Arc::clone(&reloader.config_key_id),
             recorder: recorder.clone(),
-            outdated_config,
             new_id: Arc::clone(&new_id),
             watchers: watchers::StatusWatchers::start(status_sender),
             story: is_log_for_people.then(story::Story::default),

@@ -8,10 +8,8 @@
 //! 5. Pass the file to the node, which applies it to the catalog. If the node refuses the file,
 //!    restore the previous scripts and plugins.
 //!
-//! A file's key `reload` selects how step 5 works. With `"merge"`, only what the author has changed
-//! in the file is applied. With `"replace"`, the file with the highest `version` wins as a whole.
-//! `flip reload --replace` (`MergeScope::Everything`) is a third case: it makes the running config
-//! equal to a `"merge"` file.
+//! Only what was edited in the file is applied. `flip reload --replace` (`MergeScope::Everything`)
+//! makes the running config equal to the file.
 //!
 //! A dry run, for `flip check` and `flip reload --dry-run`, takes the same steps without their
 //! effects.
@@ -23,7 +21,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flip_core::Command;
-use flip_core::catalog::{EntryChanges, FileChange, LocalSettings, MergeScope, ResolvedScript};
+use flip_core::catalog::{LocalSettings, MergeScope};
 use flip_core::config::ConfigSource;
 use flip_core::internal::{ChangeMode, ChangeOptions, CommandFailure, FailureKind};
 use flip_systems::Handle;
@@ -69,12 +67,8 @@ pub struct ConfigReloader {
     applied: tokio::sync::Mutex<AppliedFiles>,
 }
 
-/// The config text and the scripts that are in use.
+/// The scripts that are in use.
 struct AppliedFiles {
-    text: String,
-    /// The names of the scripts, each with the file that was found for it.
-    known_scripts: Vec<ResolvedScript>,
-    /// The compiled scripts.
     scripts: Scripts,
 }
 
@@ -82,14 +76,12 @@ impl ConfigReloader {
     pub fn new(
         files: ConfigFiles,
         local: LocalSettings,
-        known_scripts: Vec<ResolvedScript>,
         engine: Arc<Engine>,
         plugins: Option<Arc<Mutex<Plugins>>>,
         access: Option<Arc<AccessControl>>,
         node: Handle,
     ) -> Self {
-        let applied =
-            AppliedFiles { text: files.text().to_owned(), known_scripts, scripts: engine.scripts() };
+        let applied = AppliedFiles { scripts: engine.scripts() };
         Self {
             files,
             local,
@@ -195,9 +187,8 @@ impl ConfigReloader {
             }
         };
 
-        let ConfigReload { text, scripts, known: known_scripts, other_key: has_key_changed, key_id, .. } =
-            reloaded;
-        *applied = AppliedFiles { text, known_scripts, scripts };
+        let ConfigReload { scripts, other_key: has_key_changed, key_id, .. } = reloaded;
+        *applied = AppliedFiles { scripts };
 
         let mut message = format!("{script_changes}{done}");
         if let Some(id) = key_id {
@@ -241,31 +232,10 @@ impl ConfigReloader {
                 refusal(format!("cannot store which programs this server trusts: {error}"))
             })?;
         }
-        let merges = parsed_file.as_ref().is_none_or(|parsed| parsed.1.merges_file());
 
         let options =
             ChangeOptions { mode, scope, allows_unserved, awaits_hooks: true, scripts, parsed_file };
-        let submitted = async { self.node.change(command, options).await.unwrap_or_else(|| Err(ended())) };
-        if scope == MergeScope::Everything || merges {
-            return submitted.await;
-        }
-
-        // The file replaces the config.
-        let catalog = self.node.catalog().await.map_err(|_| ended())?;
-        let file = reloaded.file.clone();
-        let change = off_loop(move || catalog.list().compare(&file)).await?;
-
-        // An unchanged file is passed on only if the node has rejected it before: it may fit by now.
-        let running = self.node.status().await.and_then(|status| status.catalog.clone());
-        let is_rejected = running.is_some_and(|catalog| catalog.invalid.is_some());
-        let is_new = is_rejected || reloaded.text != applied.text || reloaded.known != applied.known_scripts;
-        let answer = if is_new { submitted.await? } else { self.restart_note(applied).await? };
-
-        Ok(match mode {
-            ChangeMode::DryRun => format!("{change}{answer}"),
-            _ if is_new => answer + &change.after(),
-            _ => format!("the config did not change{}{answer}", explain_difference(&change)),
-        })
+        self.node.change(command, options).await.unwrap_or_else(|| Err(ended()))
     }
 
     /// Records the id of the encryption key in the file. A reload does not activate a new key, so
@@ -284,19 +254,6 @@ impl ConfigReloader {
 
     async fn cluster_has_key(&self, id: &str) -> bool {
         self.node.status().await.is_some_and(|status| status.keys.iter().any(|key| key.id == id))
-    }
-
-    /// Returns a note on the settings that differ between the file in use and the file with which
-    /// the daemon started, and that need a restart. It is empty if there are none.
-    async fn restart_note(&self, applied: &AppliedFiles) -> Result<String, CommandFailure> {
-        let at_start = self.local.clone().with_scripts(applied.known_scripts.clone());
-        let text = applied.text.clone();
-
-        let note = off_loop(move || {
-            let (_, local) = at_start.read(&ConfigSource { file: "the config file", text: &text }).ok()?;
-            Some(local.restart_note())
-        });
-        Ok(note.await?.unwrap_or_default())
     }
 
     /// Restarts the plugins whose scripts have changed, and returns their names.
@@ -337,18 +294,6 @@ fn refusal(why: impl Display) -> CommandFailure {
 
 fn ended() -> CommandFailure {
     CommandError::Ended.to_string().into()
-}
-
-/// Explains why the running config differs from an unchanged file with `"reload": "replace"`; empty
-/// if it does not.
-fn explain_difference(change: &FileChange) -> String {
-    if change.here == EntryChanges::default() {
-        String::new()
-    } else if change.version < change.running {
-        format!("; warning: this file is ignored, because the cluster runs version {}", change.running)
-    } else {
-        "; commands have overridden this file: to return to it, raise its `version`".to_owned()
-    }
 }
 
 /// Describes the changes of the scripts to the operator, as the beginning of a longer line. It is

@@ -27,7 +27,7 @@ pub fn render_config(
 ) -> String {
     choose_partition_policy(&mut cluster, tool, report);
 
-    let mut parts = vec![ConfigSetting::new("edition", flip_core::config::EDITION).into()];
+    let mut parts = Vec::new();
     match cluster.key {
         ImportedKey::New => {
             let comment = "The key that all servers share. Create it with `flip keygen --out /etc/flip/key`.";

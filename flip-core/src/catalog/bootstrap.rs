@@ -7,6 +7,7 @@
 use serde_json::{Map, Value, json};
 
 use super::file::{FileLayer, canonical_json, parse_value};
+use super::migration::EDITION_KEY;
 use crate::config::{BOOTSTRAP_EXPECT, SeedAddress, reference};
 
 const MISMATCH: &str = "ignoring `cluster` and the timings in the config file: they differ from the \
@@ -53,6 +54,10 @@ impl BootstrapSettings {
     pub(crate) fn mismatch(&self, file: &FileLayer) -> Option<String> {
         let Value::Object(mut running) = parse_value(&file.text) else { return None };
         running.remove("servers");
-        (running != self.settings).then(|| MISMATCH.to_owned())
+
+        let mut settings = self.settings.clone();
+        settings.remove(EDITION_KEY);
+        running.remove(EDITION_KEY);
+        (running != settings).then(|| MISMATCH.to_owned())
     }
 }

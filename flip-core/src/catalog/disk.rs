@@ -177,6 +177,7 @@ fn apply_page(page: DiskPage, catalog: &mut Catalog) -> Result<(), CorruptFile> 
     }
     catalog.raise_floor(page.floor);
     catalog.set_complete(page.complete);
+    catalog.is_inherited = page.complete;
 
     for entry in page.entries {
         if !Catalog::is_sound(&entry) {

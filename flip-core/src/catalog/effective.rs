@@ -28,12 +28,17 @@ pub(super) struct EffectiveEntries {
     /// The items that are stopped or paused.
     pub modes: SortedMap<ItemId, ItemMode>,
     pub freeze: Option<Arc<str>>,
+    /// As in [`Catalog`].
+    pub is_inherited: bool,
+    /// The systems whose scripts may answer by returning nothing (`migration`).
+    pub silent_systems: BTreeSet<String>,
 }
 
 impl EffectiveEntries {
     /// Returns a copy that has no servers.
     pub(super) fn without_servers(&self) -> Self {
-        let Self { cluster, servers: _, systems, homes, stays, modes, freeze } = self;
+        let Self { cluster, servers: _, systems, homes, stays, modes, freeze, is_inherited, silent_systems } =
+            self;
         Self {
             cluster: cluster.clone(),
             servers: Vec::new(),
@@ -42,6 +47,8 @@ impl EffectiveEntries {
             stays: stays.clone(),
             modes: modes.clone(),
             freeze: freeze.clone(),
+            is_inherited: *is_inherited,
+            silent_systems: silent_systems.clone(),
         }
     }
 }
@@ -62,7 +69,13 @@ impl Catalog {
         let parts = &self.file().parts;
         let cluster = self.value(&CatalogKey::Cluster).unwrap_or_default();
         let servers = self.effective_servers(self.records().map(|(key, _)| key));
-        let mut effective = EffectiveEntries { cluster, servers, ..EffectiveEntries::default() };
+        let mut effective = EffectiveEntries {
+            cluster,
+            servers,
+            is_inherited: self.is_inherited,
+            silent_systems: self.silent_systems(),
+            ..EffectiveEntries::default()
+        };
 
         for system in &parts.systems {
             let name = system.name.clone();

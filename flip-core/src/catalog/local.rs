@@ -32,9 +32,8 @@ pub struct LocalSettings {
     pub key: ClusterKey,
     /// True if the file is that of a server that joins.
     pub(crate) joins: bool,
-    /// True if the file lists the servers, and has `"reload": "merge"`. Its changes then become
-    /// edits of the running config, instead of replacing the file layer.
-    pub(crate) merges: bool,
+    /// True if the file lists the servers. Its changes then become edits of the running config.
+    pub(crate) lists_servers: bool,
     /// The [`LOCAL_KEYS`] of the file, except for secrets and the id.
     pub(super) top_level_keys: Map<String, Value>,
     /// The `top_level_keys` with which the daemon was started; none until the first reload.
@@ -92,7 +91,6 @@ fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<ResolvedScript>) ->
     let mut local = LocalSettings::alone(id, key).with_scripts(scripts);
     let Some(Value::Object(mut root)) = config::to_json(text) else { return (FileLayer::default(), local) };
 
-    local.merges = config::ReloadMode::of(&root) == config::ReloadMode::Merge;
     let version = root.remove("version").and_then(|version| version.as_u64()).unwrap_or_default();
     for name in LOCAL_KEYS.iter().copied() {
         if let Some(value) = root.remove(name)
@@ -110,6 +108,7 @@ fn split(text: &str, id: &str, key: ClusterKey, scripts: Vec<ResolvedScript>) ->
         return (FileLayer::default(), local);
     }
 
+    local.lists_servers = true;
     let own = root.get("servers").and_then(|servers| servers.get(id));
     local.interface = own.and_then(|own| own.get("config")?.get("interface")).cloned();
     let file = FileLayer::new(version, &Value::Object(root)).unwrap_or_default();
@@ -127,7 +126,7 @@ impl LocalSettings {
             id: id.to_owned(),
             key,
             joins: false,
-            merges: false,
+            lists_servers: false,
             top_level_keys: Map::new(),
             keys_at_start: None,
             interface: None,
@@ -171,7 +170,7 @@ impl LocalSettings {
             Ok(read) => Some(read),
             Err(problems) if ConfigProblem::are_all_mismatches(&problems) => {
                 let (file, local) = split(source.text, &self.id, self.key.clone(), self.scripts.clone());
-                (local.merges && !file.is_empty()).then(|| (file, self.succeeded_by(local)))
+                (!file.is_empty()).then(|| (file, self.succeeded_by(local)))
             }
             Err(_) => None,
         }
@@ -210,11 +209,9 @@ impl LocalSettings {
         self.bootstrap.as_ref()
     }
 
-    /// Returns whether this server's file is an edit of the running config (`"reload": "merge"`).
-    #[doc(hidden)]
-    #[must_use]
-    pub const fn merges_file(&self) -> bool {
-        self.merges
+    /// Returns whether an operator writes this server's file. The library and a federation make theirs.
+    pub(crate) const fn has_operator_file(&self) -> bool {
+        (self.joins || self.lists_servers) && self.library.is_none()
     }
 
     /// Adds the scripts that this server found.
@@ -242,7 +239,7 @@ impl LocalSettings {
             scripts: _,
             // `compose` reads none of these.
             joins: _,
-            merges: _,
+            lists_servers: _,
             keys_at_start: _,
             seed_addresses: _,
             seeds: _,

@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 use super::file::FileLayer;
 use super::local::LocalSettings;
 use super::merge::{FileRefusal, MergeScope, merge_into_copy};
-use super::startup::replace_in_copy;
+use super::migration::EDITION_KEY;
 use super::store::Catalog;
 use super::votes::VOTERS_KEY;
 
@@ -20,12 +20,11 @@ pub fn merged_file(
     local: &LocalSettings,
     stored: &Catalog,
 ) -> Result<Option<Map<String, Value>>, FileRefusal> {
-    let catalog = if local.merges && !local.joins {
-        merge_into_copy(file, local, stored, MergeScope::Changes)?.0
+    let catalog = if local.joins {
+        stored.clone()
     } else {
-        replace_in_copy(file, local, stored).map_err(|invalid| FileRefusal::Conflict(invalid.to_string()))?
+        merge_into_copy(file, local, stored, MergeScope::Changes)?.0
     };
-
     let merged = as_file(&catalog, local);
     Ok((merged != as_file(&Catalog::new(file.clone()), local)).then_some(merged))
 }
@@ -33,6 +32,7 @@ pub fn merged_file(
 fn as_file(catalog: &Catalog, local: &LocalSettings) -> Map<String, Value> {
     let Value::Object(mut root) = catalog.list().to_file(Map::new()) else { return Map::new() };
     root.shift_remove("version");
+    root.shift_remove(EDITION_KEY);
 
     // An export does not mention spares, which would then count as voters.
     let voters = catalog.expected_voters().filter(|voters| voters.len() < catalog.server_ids().len());

@@ -46,10 +46,10 @@ mod list;
 mod local;
 mod merge;
 pub(crate) mod merged_file;
+pub(crate) mod migration;
 mod patches;
 mod plain_items;
 mod records;
-mod replace_warnings;
 mod startup;
 mod store;
 mod votes;
@@ -69,8 +69,7 @@ pub use apply_edit::HOME;
 pub use bootstrap::BootstrapSettings;
 pub(crate) use carry_over::History;
 pub use change::CatalogTransaction;
-pub use compare::{EntryChanges, FileChange};
-pub(crate) use compare::{PER_HOST_INTERFACE_HINT, describe_changes_by_server};
+pub use compare::EntryChanges;
 pub(crate) use compose::EntryWarning;
 #[doc(hidden)]
 pub use compose::stored_programs;
@@ -95,7 +94,6 @@ pub(crate) use merge::{LoadedFile, MergePlan, describe_differences, describe_eff
 pub use records::BUCKETS;
 pub(crate) use records::bucket;
 #[doc(hidden)]
-pub use replace_warnings::ReplaceWarning;
-pub use startup::{StartupState, check_file, is_removed_from_cluster, load_at_start};
+pub use startup::{StartupState, is_removed_from_cluster, load_at_start};
 pub use store::{Catalog, CatalogDigest, FileMerge};
-pub(crate) use votes::{VoterSnapshot, is_desired_vote, spare_vote_note, vote_note_keys};
+pub(crate) use votes::{is_desired_vote, spare_vote_note, vote_note_keys};

@@ -10,12 +10,11 @@
 //! 2. A server that receives a second log of the entry adds the changes of the losing log to the
 //!    winning log, and applies the result to the entry (`merge_all`).
 //!
-//! Older releases store and replicate the entry and the log as ordinary records. These rules keep
-//! the merge safe:
+//! These rules keep the merge safe:
 //!
 //! - A merged record gets the *successor* of the winner's stamp, the next value in the order of
-//!   stamps. Whatever beats the winner beats the merged record too. So a merge undoes no removal,
-//!   replacement or edit of an older release, whenever that arrives.
+//!   stamps. Whatever beats the winner beats the merged record too. So a merge undoes no removal
+//!   or replacement, whenever that arrives.
 //! - A log applies only to the record that was written with it, and expires together with that
 //!   record. A record that overrides an entry of the config file is *bound* to that version of the
 //!   file, and expires when a higher version takes effect.
@@ -57,12 +56,6 @@ impl CatalogTransaction {
         patch: &Map<String, Value>,
         stamp: LamportStamp,
     ) {
-        // Unless config files are merged into the catalog (`"reload": "merge"`), the list of voters
-        // is the only key that changes in the cluster's settings, so a log would be of no use.
-        if key == CatalogKey::Cluster && !catalog.merges_files() {
-            return self.set(catalog, key, text.into(), stamp);
-        }
-
         let log = catalog.log_with_patch(&key, patch, json_stamp(stamp));
         self.set(catalog, key.clone(), text.into(), stamp);
         if let Some(log) = log

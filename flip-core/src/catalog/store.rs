@@ -55,9 +55,9 @@ pub struct Catalog {
     complete: bool,
     /// Servers whose file has the same version and other content.
     file_conflicts: SortedMap<ServerHash, ConflictingFile>,
-    /// True if the server has started with a file that names fewer voters than before, which
-    /// counts like an edit with `--force`. It is not stored.
-    pub(crate) has_deleted_voters: bool,
+    /// True if an earlier release may have run this catalog: it was complete when it was read from
+    /// the disk, or a peer runs such a release. It is not stored.
+    pub(crate) is_inherited: bool,
     /// Why this server's own file was rejected, for the status. It is not stored.
     pub(crate) file_rejection: Option<String>,
     /// This server's own config files. They are not replicated.
@@ -137,7 +137,7 @@ impl Catalog {
             past_removals: PastRemovals::default(),
             complete: false,
             file_conflicts: SortedMap::new(),
-            has_deleted_voters: false,
+            is_inherited: false,
             file_rejection: None,
             own_files: OwnFiles::default(),
         }

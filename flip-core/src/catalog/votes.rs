@@ -155,35 +155,6 @@ impl CatalogTransaction {
         let text = file::canonical_json(&Value::Object(settings));
         self.set_patched(catalog, CatalogKey::Cluster, text, &patch, stamp);
     }
-
-    /// Keeps the votes when a later config file without `voters` takes effect: servers that had no
-    /// vote still have none, and servers that are new in the file get one when they run. Does
-    /// nothing if the new settings list the voters, or if the cluster has reached the size limit
-    /// for all servers to vote.
-    pub(crate) fn preserve_voters(
-        &mut self,
-        catalog: &mut Catalog,
-        before: &VoterSnapshot,
-        stamp: LamportStamp,
-    ) {
-        let settings = catalog.cluster_settings();
-        let ids = catalog.server_ids();
-        if settings.contains_key(VOTERS_KEY) || ids.len() >= limits::MAX_ALL_VOTING_SERVERS {
-            return;
-        }
-
-        let voters: Vec<_> = ids.iter().filter(|id| before.was_voter(id)).cloned().collect();
-        // No list is needed if all servers voted before. If none did, this is the first file or an
-        // entirely new set of servers, and all of them vote at once.
-        if voters.is_empty() || voters.len() == ids.len() {
-            return;
-        }
-
-        self.set_voters(catalog, voters, stamp);
-        for id in ids.iter().filter(|id| !before.servers.contains(*id)) {
-            self.set(catalog, promised_vote_key(id), "true".into(), stamp);
-        }
-    }
 }
 
 impl Catalog {
@@ -265,30 +236,6 @@ impl FileLayer {
     #[must_use]
     pub fn lists_voters(&self) -> bool {
         parse_settings(self.value(&CatalogKey::Cluster)).contains_key(VOTERS_KEY)
-    }
-}
-
-/// The servers and voters before a new config file takes effect. A new file discards all edits of
-/// the cluster's settings, including the list of voters, which `preserve_voters` then restores from
-/// this snapshot.
-pub(crate) struct VoterSnapshot {
-    servers: Vec<String>,
-    /// The list of voters that edits made; none if the config file determined the voters.
-    voters: Option<Vec<String>>,
-}
-
-impl VoterSnapshot {
-    pub(crate) fn of(catalog: &Catalog) -> Self {
-        let voters = if catalog.file().lists_voters() { None } else { catalog.listed_voters() };
-        Self { servers: catalog.server_ids(), voters }
-    }
-
-    pub(crate) fn servers(&self) -> &[String] {
-        &self.servers
-    }
-
-    fn was_voter(&self, id: &String) -> bool {
-        self.voters.as_ref().unwrap_or(&self.servers).contains(id)
     }
 }
 
@@ -417,44 +364,5 @@ mod tests {
         assert_eq!((voters(&named).as_deref(), named.promises_vote("d")), (Some("a"), false));
         let last = edit(&mut named, r#"{"change_server": {"id": "a", "change": {"votes": false}}}"#);
         assert!(last.is_err_and(|why| why.contains("the only voter")));
-    }
-
-    #[test]
-    fn only_servers_of_the_first_file_vote_at_once() {
-        let of = |ids: &str| -> FileLayer {
-            let servers: Vec<_> = ids.chars().map(|id| format!(r#""{id}": {{"ip": "10.0.0.1"}}"#)).collect();
-            let text = format!(r#"{{"servers": {{{}}}}}"#, servers.join(", "));
-            FileLayer::new(1, &serde_json::from_str(&text).expect("JSON")).expect("a file")
-        };
-        for (before, after, expected) in [
-            ("", "abc", None),
-            ("a", "ab", Some("a")),
-            ("abc", "abcde", Some("abc")),
-            ("abc", "ab", None),
-            ("abc", "abd", Some("ab")),
-            ("abc", "def", None),
-        ] {
-            let mut catalog = if before.is_empty() { Catalog::default() } else { Catalog::new(of(before)) };
-            let votes = VoterSnapshot::of(&catalog);
-            catalog.set_file(of(after));
-            let stamp = catalog.next_stamp(1);
-            CatalogTransaction::default().preserve_voters(&mut catalog, &votes, stamp);
-            assert_eq!(voters(&catalog).as_deref(), expected, "{before}, then {after}");
-        }
-    }
-
-    #[test]
-    fn a_later_file_gives_no_vote_to_those_that_had_none() {
-        let mut all = catalog(THREE);
-        edit(&mut all, r#"{"set_server": {"id": "d", "value": {"ip": "10.0.0.4", "votes": false}}}"#)
-            .expect("added");
-        let before = VoterSnapshot::of(&all);
-        let text = THREE.replace(r#""c""#, r#""n""#);
-        all.set_file(FileLayer::new(2, &serde_json::from_str(&text).expect("JSON")).expect("a file"));
-        assert_eq!(voters(&all), None, "an edit of the settings ends with their file");
-        let stamp = all.next_stamp(1);
-        CatalogTransaction::default().preserve_voters(&mut all, &before, stamp);
-        assert_eq!(voters(&all).as_deref(), Some("ab"));
-        assert_eq!(["d", "n"].map(|id| all.promises_vote(id)), [false, true], "n may never run");
     }
 }

@@ -4,7 +4,6 @@
 
 use std::fmt;
 
-use super::edition::Edition;
 use super::key_path::KeyPath;
 use super::raw::{self, JsonNode};
 use super::source::{ConfigSource, SourceLocation, SourceText, Span};
@@ -133,8 +132,6 @@ impl fmt::Display for ConfigProblem {
 /// Collects the problems of one file. Beyond [`MAX_REPORTED_PROBLEMS`], they are only counted.
 pub(super) struct Problems<'a> {
     pub text: SourceText<'a>,
-    /// The edition of the file. It is kept here because every reader gets this struct.
-    pub edition: Edition,
     /// True once the single values have been read, and are checked against each other.
     pub finds_mismatches: bool,
     errors: ProblemList,
@@ -156,7 +153,6 @@ impl<'a> Problems<'a> {
         let text = SourceText::new(source);
         Self {
             text,
-            edition: Edition::default(),
             finds_mismatches: false,
             errors: ProblemList::default(),
             warnings: ProblemList::default(),

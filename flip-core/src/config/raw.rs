@@ -281,12 +281,6 @@ impl<'t> JsonNode<'t> {
         }
     }
 
-    /// Returns the value if it is a whole number, and reports nothing.
-    pub(super) fn as_u64(&self) -> Option<u64> {
-        let Value::NumberLit(number) = self.value else { return None };
-        number.value.parse().ok()
-    }
-
     /// Reads `true` or `false`.
     pub(super) fn boolean(&self, problems: &mut Problems) -> Option<bool> {
         match self.value {

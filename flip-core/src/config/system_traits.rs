@@ -1,7 +1,7 @@
 //! The ways in which the node treats a service differently from other items. Each rule asks one
 //! named question here, and never looks at the flags of a script itself.
 //!
-//! These are the answers for a system of each kind with the defaults of edition 2028. `first` is an
+//! These are the answers for a system of each kind with the defaults. `first` is an
 //! address with that key, `script` a user's script without flags, and `systemd` also stands for
 //! `ocf`. The two scripts have no default for `isolated`, and have `drop` here.
 //!
@@ -23,8 +23,6 @@
 //!
 //! A user's script with `runs_services = true` gets a "yes" in the first six rows. Any script gets
 //! one for `outlasts_verdict` by a `stop_timeout`, which only `services` has by default.
-//!
-//! The answers are released behaviour, so only a new edition may change one.
 
 use super::items::ItemSpec;
 use super::{ReleaseMechanism, System, SystemKind};
@@ -134,7 +132,7 @@ mod tests {
         let servers = ["a", "b", "c"].into_iter().zip(1..);
         let servers = servers.map(|(id, n)| (id, json!({"ip": format!("10.0.0.{n}"), "systems": [name]})));
         let text = json!({
-            "edition": 2028, "key": "ab".repeat(32),
+            "key": "ab".repeat(32),
             "servers": Value::from_iter(servers), "cluster": {"system": {name: system}},
         });
 

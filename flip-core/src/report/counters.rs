@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(named.iter().map(|(_, traffic)| traffic.count).sum::<u64>(), 256);
         let known = named.iter().filter(|(name, _)| *name != "other");
         assert!(known.clone().all(|(_, traffic)| traffic.count == 1), "{named:?}");
-        assert_eq!(known.count(), 37);
+        assert_eq!(known.count(), 35);
     }
 
     #[test]

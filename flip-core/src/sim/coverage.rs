@@ -35,7 +35,7 @@ pub const NAMES: &[&str] = &[
     "catalog: an edit was rejected after data loss",
     "catalog: an outdated config file was rejected",
     "catalog: concurrent edits produced an invalid config",
-    "catalog: config files with the same version differ",
+    "catalog: the file of a start was refused",
     "catalog: the disk was full",
     "catalog: tombstones were purged",
     "check: a result arrived after the next run started",

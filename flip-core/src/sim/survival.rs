@@ -251,9 +251,6 @@ fn draw_file(rng: &mut StdRng, server_count: usize, check_count: usize) -> (Valu
     } else if server_count > 3 && rng.random_bool(0.5) {
         file["voters"] = (0..server_count).map(name_of).sample(rng, 3).into();
     }
-    if rng.random_bool(0.7) {
-        file["edition"] = 2027.into();
-    }
 
     let mut check = json!({"type": "tcp", "port": 80, "interval": 1000});
     if rng.random_bool(0.5) {

@@ -43,7 +43,7 @@ impl TestCluster {
         let file = |id: &String| {
             let systems =
                 json!({"services": {"stop_timeout": "1s", "observe_interval": "10s", "data": items}});
-            json!({"edition": 2028, "id": id, "servers": servers, "cluster": {"system": systems}}).to_string()
+            json!({"id": id, "servers": servers, "cluster": {"system": systems}}).to_string()
         };
 
         let mut cluster = Self::from_files(1, servers.keys().map(file).collect());

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use flip_core::config::{EDITION, IsolationPolicy};
+use flip_core::config::IsolationPolicy;
 use serde_json::{Map, Value, json};
 
 use super::name;
@@ -40,8 +40,7 @@ pub struct ClusterSpec {
 }
 
 impl ClusterSpec {
-    /// Describes a cluster of servers that share IPv4 addresses. Its config has no `edition`, so
-    /// that each release reads it.
+    /// Describes a cluster of servers that share IPv4 addresses.
     #[must_use]
     pub fn new(hosts: usize, vips: usize, profile: &str) -> Self {
         Self {
@@ -56,13 +55,6 @@ impl ClusterSpec {
             extra: Map::new(),
             args: Vec::new(),
         }
-    }
-
-    /// Like [`ClusterSpec::new`], with the defaults of the config that `flip init` writes.
-    #[must_use]
-    pub fn like_init(hosts: usize, vips: usize, profile: &str) -> Self {
-        let extra = Map::from_iter([("edition".to_owned(), json!(EDITION))]);
-        Self { extra, ..Self::new(hosts, vips, profile) }
     }
 
     /// Returns the virtual addresses, in the order of the config.

@@ -32,7 +32,7 @@ use crate::process::external;
 use crate::process::launcher::Launcher;
 
 /// The future of a run of a script's `check` function.
-pub type ScriptRun = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
+pub type ScriptRun = Pin<Box<dyn Future<Output = Result<(), CheckFault>> + Send>>;
 
 /// Runs the checks of kind `lua`.
 pub trait Scripts: Send + Sync {
@@ -122,7 +122,7 @@ impl Checks {
                 return self.scripts.as_ref()?.try_out(config, script, at, check.timeout);
             }
             let runner = Self { config: Arc::clone(config), scripts: None };
-            Some(Box::pin(runner.run(CheckCall { id: 0, check: at, timeout: check.timeout })))
+            Some(Box::pin(runner.probe(CheckCall { id: 0, check: at, timeout: check.timeout })))
         });
         run.unwrap_or_else(|| Box::pin(std::future::ready(Ok(()))))
     }
@@ -140,7 +140,7 @@ impl Checks {
                 Ok(())
             }
             CheckKind::Lua { script } => match &self.scripts {
-                Some(scripts) => Ok(scripts.check(script, call.check, call.timeout).await?),
+                Some(scripts) => scripts.check(script, call.check, call.timeout).await,
                 None => Err("this build does not support Lua scripts".to_owned().into()),
             },
             #[cfg(feature = "checks")]

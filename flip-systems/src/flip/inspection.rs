@@ -45,6 +45,7 @@ pub(super) async fn carry_out(
     let mut runs = JoinSet::new();
     for check in checks {
         let run = runner.try_out(&config, check);
+        let run = async { run.await.map_err(flip_core::CheckFault::text) };
         runs.spawn(async move { run.await.err().map(|error| (check, error)) });
     }
 

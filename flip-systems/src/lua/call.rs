@@ -27,6 +27,10 @@ use super::script::Script;
 use super::{json, library};
 use crate::system::token::fencing_token;
 
+/// What a [`EntryPoint::SilentHook`] that returns nothing is told.
+pub(super) const NO_ANSWER: &str =
+    "the script returned nothing, which no longer means true; add `return true`";
+
 /// The function of a script that a call runs.
 #[derive(Clone, Debug)]
 pub(super) enum EntryPoint {
@@ -34,6 +38,9 @@ pub(super) enum EntryPoint {
     Hook,
     /// The same function, but returning nothing means failure.
     StrictHook,
+    /// As `StrictHook` once the function has returned true. Until then, returning nothing is
+    /// [`ScriptOutcome::Absent`].
+    SilentHook,
     /// `preflight`, whatever the call's hook.
     Preflight,
     /// `items`, which lists a pool. It gets the version that its last call returned.
@@ -41,10 +48,9 @@ pub(super) enum EntryPoint {
 }
 
 impl EntryPoint {
-    /// Returns the entry point for `observe` and `check` in a system. It depends on the config's
-    /// `edition`: from 2028 on, returning nothing means no.
+    /// Returns the entry point for `observe` and `check` in a system.
     pub(super) const fn for_queries_of(system: &System) -> Self {
-        if system.hooks.nil_means_no { Self::StrictHook } else { Self::Hook }
+        if system.hooks.nil_means_no { Self::StrictHook } else { Self::SilentHook }
     }
 }
 
@@ -134,8 +140,10 @@ pub(super) async fn execute(
     };
     // A script that was stopped inside `flip.lock` or `flip.cached` still has that lock.
     context.locks.release_all();
-    if matches!((entry, &result), (EntryPoint::Hook, Ok(ScriptOutcome::Yes))) {
-        warn_of_ignored_failure(&context, call);
+    match (entry, &result) {
+        (EntryPoint::Hook, Ok(ScriptOutcome::Yes)) => warn_of_ignored_failure(&context, call),
+        (EntryPoint::SilentHook, Ok(ScriptOutcome::Yes)) => shared.note_affirmed(call),
+        _ => {}
     }
 
     // The errors of a group begin with the name of a resource, which says more than the file.
@@ -223,7 +231,7 @@ fn run_arguments(
 ) -> mlua::Result<impl IntoLuaMulti + use<>> {
     let chunk = sandbox.load(&call.script)?;
     let function = match entry {
-        EntryPoint::Hook | EntryPoint::StrictHook => call.hook.name(),
+        EntryPoint::Hook | EntryPoint::StrictHook | EntryPoint::SilentHook => call.hook.name(),
         EntryPoint::Preflight => "preflight",
         EntryPoint::Items(_) => "items",
     };
@@ -238,8 +246,12 @@ fn run_arguments(
     globals.raw_set("action", function)?;
     let config = config_table(sandbox, call)?;
 
-    let is_question = matches!(entry, EntryPoint::StrictHook);
-    Ok((chunk, function, call.hook.is_optional(), argument, config, globals, is_question))
+    let on_nothing = match entry {
+        EntryPoint::SilentHook if !shared.has_affirmed(call) => "absent",
+        EntryPoint::StrictHook | EntryPoint::SilentHook => "no",
+        _ => "yes",
+    };
+    Ok((chunk, function, call.hook.is_optional(), argument, config, globals, on_nothing))
 }
 
 /// Describes an error, with a hint if its line uses a function that scripts do not have. With

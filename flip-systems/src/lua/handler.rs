@@ -138,7 +138,7 @@ impl LuaSystem {
         self.caller.calls(hook, item, reason(context.reason), context.timeout)
     }
 
-    /// Runs one of those calls. For `observe` and `check`, the config's `edition` decides whether
+    /// Runs one of those calls. For `observe` and `check`, the entry point decides whether
     /// returning nothing means yes or no.
     #[doc(hidden)]
     pub fn run_call(&self, call: ScriptCall) -> impl Future<Output = CallReport> + Send + use<> {

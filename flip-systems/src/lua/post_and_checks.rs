@@ -4,12 +4,15 @@
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use flip_core::CheckFault;
 use flip_core::PostCall;
 use flip_core::config::Config;
 use flip_core::id::CheckRef;
 use serde_json::{Map, Value, json};
 
+use super::ScriptOutcome;
 use super::call::EntryPoint;
+use super::call::NO_ANSWER;
 use super::engine::{Engine, ScriptCall, ScriptHook};
 use super::handler::hook_result;
 use crate::check::{ScriptRun, Scripts};
@@ -85,7 +88,9 @@ impl Scripts for LuaChecks {
     fn check(&self, script: &str, at: CheckRef, timeout: Duration) -> ScriptRun {
         let config = Arc::clone(&self.config.read().unwrap_or_else(PoisonError::into_inner));
         let run = self.try_out(&config, script, at, timeout);
-        run.unwrap_or_else(|| Box::pin(std::future::ready(Err(format!("script {script} does not exist")))))
+        run.unwrap_or_else(|| {
+            Box::pin(std::future::ready(Err(format!("script {script} does not exist").into())))
+        })
     }
 
     fn try_out(&self, config: &Config, script: &str, at: CheckRef, timeout: Duration) -> Option<ScriptRun> {
@@ -103,9 +108,14 @@ impl Scripts for LuaChecks {
         };
 
         let engine = Arc::clone(&self.engine);
-        // The entry point decides whether a script that returns nothing fails the check. That
-        // depends on the config's `edition`.
         let entry = EntryPoint::for_queries_of(system);
-        Some(Box::pin(async move { hook_result(engine.call_entry_point(call, entry).await) }))
+        Some(Box::pin(async move {
+            let may_be_silent = matches!(entry, EntryPoint::SilentHook);
+            let report = engine.call_entry_point(call, entry).await;
+            if may_be_silent && report.result == Ok(ScriptOutcome::Absent) {
+                return Err(CheckFault::NotAsked(NO_ANSWER.to_owned()));
+            }
+            Ok(hook_result(report)?)
+        }))
     }
 }

@@ -197,11 +197,13 @@ if not unsafe then
 	end
 end
 
-local function verdict(is_question, result, why)
+local function verdict(on_nothing, result, why)
 	-- A reason is a string. `api.json` returns nil and a number for an empty answer.
 	if result == nil and type(why) == "string" then
 		return false, why
-	elseif result == nil and is_question then
+	elseif result == nil and on_nothing == "absent" then
+		return true, nil, true
+	elseif result == nil and on_nothing == "no" then
 		return false, "the script returned nothing; expected true, or false and a reason"
 	elseif result == nil or result == true then
 		return true
@@ -216,7 +218,7 @@ end
 -- A third result is true if the script has no function for an optional hook. A fourth one has the
 -- results of a pool's `items`, whose last version stands in place of the item. So does the list of
 -- items for `validate_config`.
-local function run(chunk, hook, optional, item, config, globals, is_question)
+local function run(chunk, hook, optional, item, config, globals, on_nothing)
 	main, context = running(), globals
 	local result, why = chunk(item, config)
 	if type(result) == "table" then
@@ -228,18 +230,18 @@ local function run(chunk, hook, optional, item, config, globals, is_question)
 			return nil, "the script has no function `" .. hook .. "`"
 		end
 		if hook == "validate_config" then
-			return verdict(false, f(config, item))
+			return verdict("yes", f(config, item))
 		elseif hook ~= "items" then
-			return verdict(is_question, f(item, config))
+			return verdict(on_nothing, f(item, config))
 		end
 		local items, version = f(config, item)
 		-- Nil and a string mean "unchanged" only in answer to a version.
 		if items == false or items == nil and item == nil and type(version) == "string" then
-			return verdict(false, items, version)
+			return verdict("yes", items, version)
 		end
 		return true, nil, false, { items = items, version = version }
 	end
-	return verdict(is_question, result, why)
+	return verdict(on_nothing, result, why)
 end
 
 local function wait_location()

@@ -6,7 +6,7 @@ background c cloud python3 scripts/dev/providers.d/ec2.py "$LAB" "$LAB_NET"
 wait_for 180 test -s "$LAB/items.json" || die "moto did not start: $(tail -n 5 "$LAB/cloud.out")"
 cat >"$LAB/cluster.json" <<END
 {
-    "edition": 2028, "key_file": "key", "mature": 200,
+    "key_file": "key", "mature": 200,
     "servers": {
         "h1": {"ip": "$LAB_NET.1", "systems": ["ip"]}, "h2": {"ip": "$LAB_NET.2", "systems": ["ip"]}, "h3": {"ip": "$LAB_NET.3"}
     },

@@ -58,7 +58,7 @@ impl Subject {
     pub fn start(kind: &Kind, flip: &Path) -> anyhow::Result<Self> {
         let subject = match kind {
             Kind::Flip(profile) => {
-                let mut spec = ClusterSpec::like_init(HOSTS, VIPS, profile);
+                let mut spec = ClusterSpec::new(HOSTS, VIPS, profile);
                 // Each run ends a server, and a server that fails repeatedly has to wait longer
                 // every time.
                 spec.extra.insert("mature".into(), 0.into());

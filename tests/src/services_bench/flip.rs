@@ -29,8 +29,7 @@ impl Flip<'_> {
             system["observe_interval"] = json!(TUNED_MONITOR_INTERVAL.as_millis());
         }
 
-        let mut config =
-            json!({ "edition": 2028, "key": KEY, "cluster": { "system": { "services": system } } });
+        let mut config = json!({ "key": KEY, "cluster": { "system": { "services": system } } });
         for host in 0..3 {
             let systems: &[&str] = if host == ARBITER { &[] } else { &["services"] };
             config["servers"][name(host)] = json!({ "ip": host_ip(Who::Host(host)), "systems": systems });

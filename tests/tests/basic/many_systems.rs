@@ -13,8 +13,7 @@ fn time_for_homes(systems: usize) -> Duration {
     let systems: Map<_, _> = (0..systems).map(|n| (format!("system{n}"), system.clone())).collect();
     let server = |ip: &str| json!({"ip": ip, "systems": Vec::from_iter(systems.keys())});
     let servers = json!({"a": server("127.0.0.1"), "b": server("127.0.0.2")});
-    let text =
-        json!({"edition": 2028, "id": "a", "servers": servers, "cluster": {"system": systems}}).to_string();
+    let text = json!({"id": "a", "servers": servers, "cluster": {"system": systems}}).to_string();
     let before =
         config::load(&ConfigSource { file: "", text: &text }, &ConfigOverrides::default()).unwrap().config;
 

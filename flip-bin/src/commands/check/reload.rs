@@ -6,8 +6,7 @@
 
 use std::time::Duration;
 
-use flip_core::catalog::{self, Catalog, FileRefusal, MergePreview, MergeScope, ReplaceWarning};
-use flip_core::config::{ConfigProblem, Severity};
+use flip_core::catalog::{Catalog, FileRefusal, MergePreview, MergeScope};
 use flip_systems::flip::files::ConfigBundle;
 use hyper::Method;
 use serde_json::json;
@@ -28,15 +27,7 @@ enum DryRun {
     NotAsked(String),
 }
 
-/// The result of a comparison with the running config.
-#[derive(Default)]
-pub(super) struct ReloadEffect {
-    /// The last lines of the summary; none if nothing is known.
-    pub(super) summary: Option<String>,
-    pub(super) warnings: Vec<ConfigProblem>,
-}
-
-/// Returns the effect of a reload. `stored` is the catalog in this server's state dir, if this user
+/// Returns the last lines of the summary, with the effect of a reload. `stored` is the catalog in this server's state dir, if this user
 /// may read that.
 ///
 /// # Errors
@@ -45,10 +36,10 @@ pub(super) fn effect(
     bundle: &ConfigBundle,
     stored: Option<&Catalog>,
     state: &StateArgs,
-) -> Result<ReloadEffect, String> {
+) -> Result<Option<String>, String> {
     // This host is none of the file's servers, so it has no running config to compare with.
     if bundle.elsewhere {
-        return Ok(ReloadEffect::default());
+        return Ok(None);
     }
 
     let stored = stored.filter(|stored| !stored.file().is_empty());
@@ -56,7 +47,8 @@ pub(super) fn effect(
         DryRun::Effect(effect) => format!("`flip reload` {effect}"),
         DryRun::Refused(why) => return Err(format!("error: `flip reload` would refuse this file: {why}")),
         DryRun::NotAsked(why) => {
-            let effect = stored.map(|stored| compare_with_state_dir(bundle, stored)).transpose()?;
+            let stored = stored.filter(|_| bundle.joining.is_none());
+            let effect = stored.map(|stored| preview_merge(bundle, stored)).transpose()?;
             let effect = effect.map(|effect| format!("`flip reload` {effect}\n")).unwrap_or_default();
             format!(
                 "{effect}not checked, because {why}: whether the other servers can read this file and hold its items"
@@ -64,11 +56,7 @@ pub(super) fn effect(
         }
     };
 
-    let warnings = match stored {
-        Some(stored) if !bundle.local.merges_file() => replace_warnings(bundle, stored),
-        _ => Vec::new(),
-    };
-    Ok(ReloadEffect { summary: Some(summary), warnings })
+    Ok(Some(summary))
 }
 
 fn ask_daemon(bundle: &ConfigBundle, state: &StateArgs) -> DryRun {
@@ -83,21 +71,9 @@ fn ask_daemon(bundle: &ConfigBundle, state: &StateArgs) -> DryRun {
     };
     match error.code.as_str() {
         "refused" => DryRun::Refused(error.message.trim_start_matches("nothing was changed: ").to_owned()),
-        "not_found" => DryRun::NotAsked("the daemon runs an older release".into()),
         "forbidden" => DryRun::NotAsked("only root and the daemon's user may ask the daemon".into()),
         _ => DryRun::NotAsked(format!("the daemon gave no answer ({})", error.message)),
     }
-}
-
-/// Returns the effect of a file on the stored catalog.
-fn compare_with_state_dir(bundle: &ConfigBundle, stored: &Catalog) -> Result<String, String> {
-    if bundle.local.merges_file() {
-        return Ok(preview_merge(bundle, stored)?.to_string());
-    }
-
-    catalog::check_file(&bundle.file, &bundle.local, stored)
-        .map_err(|invalid| conflict_message(bundle, &invalid.to_string()))?;
-    Ok(stored.list().compare(&bundle.file).to_string())
 }
 
 fn preview_merge(bundle: &ConfigBundle, stored: &Catalog) -> Result<MergePreview, String> {
@@ -107,18 +83,6 @@ fn preview_merge(bundle: &ConfigBundle, stored: &Catalog) -> Result<MergePreview
             _ => format!("error: {refusal}"),
         }
     })
-}
-
-/// Returns the warnings about a file with `"reload": "replace"`, such as that its `version` was not
-/// raised, or that it undoes a command. All of them point at the key `version`.
-fn replace_warnings(bundle: &ConfigBundle, stored: &Catalog) -> Vec<ConfigProblem> {
-    let file = bundle.files.file();
-    let source = bundle.files.source(&file);
-    let mut problems = Vec::new();
-    for ReplaceWarning { message, help, .. } in ReplaceWarning::all(&bundle.file, stored) {
-        problems.push(ConfigProblem::at(&source, Severity::Warning, &["version"], &message, Some(&help)));
-    }
-    problems
 }
 
 fn conflict_message(bundle: &ConfigBundle, why: &str) -> String {

@@ -36,7 +36,7 @@ pub fn prepare(binary: &Path, profile: &str) -> anyhow::Result<Cluster> {
 
     ensure!(available().is_ok(), "nftables is not installed");
     // Three servers share two addresses.
-    Cluster::prepare(ClusterSpec::like_init(3, 2, profile), binary).map_err(|error| {
+    Cluster::prepare(ClusterSpec::new(3, 2, profile), binary).map_err(|error| {
         let causes: Vec<_> = error.chain().map(ToString::to_string).collect();
         // The last two are the operation and the kernel's error.
         anyhow!(causes[causes.len().saturating_sub(2)..].join(": "))

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use flip_core::config::{AUTO, EDITION};
+use flip_core::config::AUTO;
 use serde_json::{Value, json};
 
 use super::KEY_FILE;
@@ -20,10 +20,11 @@ pub(super) const FIRST_ITEM: &str = "example";
 
 /// Returns the config. `witness` is set for a cluster of two servers.
 pub(super) fn config(args: &InitArgs, witness: Option<WitnessArg>) -> String {
-    let mut top = vec![
-        plain("edition", json!(EDITION), "Selects the newest defaults."),
-        plain("key_file", json!(KEY_FILE), "The key that encrypts the cluster's traffic, beside this file."),
-    ];
+    let mut top = vec![plain(
+        "key_file",
+        json!(KEY_FILE),
+        "The key that encrypts the cluster's traffic, beside this file.",
+    )];
     if let Some(WitnessArg(witness)) = witness {
         let why = "One of two servers is no majority, so one vote has to be enough. If the two lose each \
             other, both may hold the addresses. A third server prevents that, and overrules this key.";

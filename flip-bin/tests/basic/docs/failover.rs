@@ -4,7 +4,6 @@
 use std::fs;
 use std::process::Command;
 
-use flip_core::config::EDITION;
 use flip_lab::local::KEY;
 use serde_json::{Value, json};
 
@@ -43,7 +42,7 @@ fn configs_of(row: &str) -> Vec<Value> {
 fn check(systems: &Value) -> String {
     let names: Vec<_> = systems.as_object().unwrap().keys().collect();
     let config = json!({
-        "edition": EDITION, "key": KEY, "id": "vote", "scripts_dir": ".", "cluster": { "system": systems },
+        "key": KEY, "id": "vote", "scripts_dir": ".", "cluster": { "system": systems },
         "servers": {
             "web1": { "ip": "192.0.2.1", "systems": names },
             "web2": { "ip": "192.0.2.2", "systems": names },

@@ -5,19 +5,14 @@
 
 use std::fs;
 
-use flip_core::config::EDITION;
-use flip_core::config::reference::{ConfigSection, DefaultValue, Key, Values, keys_at};
-use flip_core::internal::sections_of;
+use flip_core::config::reference::sections;
+use flip_core::config::reference::{DefaultValue, Key, Values, keys_at};
 use jsonc_parser::{CollectOptions, ParseOptions, parse_to_ast};
 use serde_json::{Map, Value, json};
 
 use super::{WRITE_COMMAND, assert_current, in_repository, read};
 
 const IP_ITEM: &[&str] = &["items", "ip-items", "addresses"];
-
-fn sections() -> Vec<ConfigSection> {
-    sections_of(Some(EDITION))
-}
 
 fn reference(name: &str) -> Value {
     json!({"$ref": format!("#/definitions/{name}")})

@@ -55,7 +55,6 @@ fn start(scripts: &Path) -> (Local, Value) {
     let mut local = Local::prepare(flip(), 1, 0, &[], Map::new()).unwrap();
 
     let mut config: Value = serde_json::from_str(&fs::read_to_string(local.config()).unwrap()).unwrap();
-    config["edition"] = 2028.into();
     config["scripts_dir"] = json!(scripts);
     config["log_level"] = "debug".into();
     config["cluster"] = json!({"system": systems(free_port()), "config": {"pw": SECRET}});

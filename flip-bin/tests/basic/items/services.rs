@@ -49,7 +49,7 @@ impl Host {
 
         let system = json!({ "alive": "ocf", "down": "ocf", "isolated": "drop", "data": [item] });
         let servers = json!({ "a": { "ip": "127.0.0.1", "systems": ["db"] } });
-        let config = json!({ "edition": 2028, "id": "a", "servers": servers, "cluster": { "system": { "db": system } } });
+        let config = json!({ "id": "a", "servers": servers, "cluster": { "system": { "db": system } } });
         host.write("cluster.json", &config.to_string());
         host
     }
@@ -205,10 +205,7 @@ fn check_finds_the_mistakes_in_services() {
     ] {
         let servers = json!({ "a": { "ip": "127.0.0.1", "systems": ["services"] } });
         let cluster = json!({ "system": { "services": { "data": data } } });
-        host.write(
-            "cluster.json",
-            &json!({ "edition": 2028, "id": "a", "servers": servers, "cluster": cluster }).to_string(),
-        );
+        host.write("cluster.json", &json!({ "id": "a", "servers": servers, "cluster": cluster }).to_string());
 
         let error = host.flip(&["check"]).unwrap_err();
         assert!(error.contains(expected), "{error}");

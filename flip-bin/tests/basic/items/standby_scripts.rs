@@ -80,7 +80,7 @@ fn a_script_refuses_an_edit() {
 }
 
 /// Runs a command from another directory, with this script and these keys of its system.
-fn run_with(script: &str, edition: u64, keys: &str, words: &[&str]) -> Outcome {
+fn run_with(script: &str, keys: &str, words: &[&str]) -> Outcome {
     let dir = tempfile::tempdir().unwrap();
     fs::create_dir(dir.path().join("scripts")).unwrap();
     fs::write(dir.path().join("scripts/job.lua"), script).unwrap();
@@ -88,9 +88,8 @@ fn run_with(script: &str, edition: u64, keys: &str, words: &[&str]) -> Outcome {
 
     let system = format!(r#"{{"isolated": "keep", "data": ["x"], {keys}}}"#);
     let servers = r#"{"a": {"ip": "127.0.0.1", "systems": ["job"]}}"#;
-    let config = format!(
-        r#"{{"edition": {edition}, "id": "a", "servers": {servers}, "cluster": {{"system": {{"job": {system}}}}}}}"#
-    );
+    let config =
+        format!(r#"{{"id": "a", "servers": {servers}, "cluster": {{"system": {{"job": {system}}}}}}}"#);
     fs::write(dir.path().join("cluster.json"), config).unwrap();
 
     let mut command = Command::new(flip());
@@ -114,16 +113,15 @@ fn flip_check_names_the_mistakes_that_only_a_script_reveals() {
             r#"without its suffix: write "job""#,
         ),
     ] {
-        run_with(script, 2028, &keys, &["check"]).exits(code).says(expected);
+        run_with(script, &keys, &["check"]).exits(code).says(expected);
     }
 }
 
 #[test]
-fn a_question_that_returns_nothing_says_no_from_edition_2028_on() {
+fn a_question_that_returns_nothing_says_no() {
     let script = "return { alive = print, down = print, observe = function() end, check = function() end }";
     for hook in ["observe", "check"] {
-        let code = |edition| run_with(script, edition, HOOKS, &["hook", "run", "job", hook, "x"]).code;
-        assert_eq!([code(2027), code(2028)], [Some(0), Some(1)], "{hook}");
+        run_with(script, HOOKS, &["hook", "run", "job", hook, "x"]).exits(1);
     }
 }
 
@@ -131,9 +129,7 @@ fn a_question_that_returns_nothing_says_no_from_edition_2028_on() {
 fn a_relative_path_begins_at_the_config_and_a_table_prints_as_json() {
     let script =
         "return { down = print, alive = function() print({ flip.read('token'), flip.json.null }) end }";
-    run_with(script, 2028, HOOKS, &["hook", "run", "job", "alive", "x"])
-        .ok()
-        .says(r#"["beside the config",null]"#);
+    run_with(script, HOOKS, &["hook", "run", "job", "alive", "x"]).ok().says(r#"["beside the config",null]"#);
 }
 
 #[test]
@@ -144,7 +140,7 @@ fn no_program_runs_with_recorded_answers() {
         "return {{ down = print, alive = function() return flip.exec('touch', {{ {mark:?} }}) == 0 end }}"
     );
     let run = |flag| {
-        run_with(&script, 2028, HOOKS, &["hook", "run", "job", "alive", "x", flag, answers.to_str().unwrap()])
+        run_with(&script, HOOKS, &["hook", "run", "job", "alive", "x", flag, answers.to_str().unwrap()])
     };
 
     fs::write(&answers, "[]").unwrap();
@@ -155,7 +151,7 @@ fn no_program_runs_with_recorded_answers() {
     fs::remove_file(&mark).unwrap();
     assert!(run("--answers").is_ok() && !mark.exists());
 
-    run_with(&script, 2028, HOOKS, &["hook", "run", "job", "alive", "x", "--answers", "/dev/zero"])
+    run_with(&script, HOOKS, &["hook", "run", "job", "alive", "x", "--answers", "/dev/zero"])
         .exits(2)
         .says("the file is too large");
 }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use flip_tests::cluster::{Cluster, ClusterSpec};
 use flip_tests::lab::{Who, vip, vip6};
 use flip_tests::probe::Probe;
-use serde_json::json;
 
 use crate::support::run::Daemons;
 use crate::support::{TIMEOUT, flip};
@@ -18,7 +17,6 @@ fn started() -> Cluster {
     let mut spec = ClusterSpec::new(2, 1, "balanced");
     spec.arbiters = 1;
     let mut config = spec.config();
-    config["edition"] = json!(2028);
 
     let mut cluster = Cluster::prepare(spec, flip()).unwrap();
     cluster.set_config(&config).unwrap();

@@ -40,8 +40,7 @@ struct Servers {
 
 impl Servers {
     fn start() -> Self {
-        let extra =
-            Map::from_iter([("edition".to_owned(), json!(2028)), ("plugins".to_owned(), json!(["watch"]))]);
+        let extra = Map::from_iter([("plugins".to_owned(), json!(["watch"]))]);
         let local = Local::prepare(flip(), 3, 1, &["x"], extra).unwrap();
         let mut first: Value = serde_json::from_slice(&fs::read(local.config()).unwrap()).unwrap();
         first["profile"] = json!("balanced");

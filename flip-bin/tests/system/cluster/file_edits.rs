@@ -1,4 +1,4 @@
-//! Config files of edition 2028, which change only what was edited in them.
+//! Config files, which change only what was edited in them.
 
 use std::path::PathBuf;
 
@@ -17,8 +17,8 @@ struct Servers {
 }
 
 impl Servers {
-    fn start(edition: u64) -> Self {
-        let extra = Map::from_iter([("edition".to_owned(), json!(edition))]);
+    fn start() -> Self {
+        let extra = Map::new();
         let local = Local::prepare(flip(), 3, 0, &["x"], extra).unwrap();
         let first = serde_json::from_slice(&std::fs::read(local.config()).unwrap()).unwrap();
 
@@ -64,7 +64,7 @@ fn has_refused_file(status: &Status) -> bool {
 #[test]
 #[ignore = "system"]
 fn files_and_commands_each_change_their_own_part() {
-    let mut servers = Servers::start(2028);
+    let mut servers = Servers::start();
     servers.flip(0, &["system", "set", "items", "failback=never"], 0);
 
     // Without `--config`, the check finds the daemon's file.
@@ -100,7 +100,7 @@ fn files_and_commands_each_change_their_own_part() {
 #[test]
 #[ignore = "system"]
 fn a_daemon_whose_file_is_refused_keeps_its_config_and_is_degraded() {
-    let mut servers = Servers::start(2028);
+    let mut servers = Servers::start();
     servers.first["version"] = json!(5);
     servers.put(0, &["x", "y"]);
     servers.flip(0, &["reload"], 0);
@@ -122,7 +122,7 @@ fn a_daemon_whose_file_is_refused_keeps_its_config_and_is_degraded() {
 #[test]
 #[ignore = "system"]
 fn a_server_that_returns_with_an_outdated_edit_does_not_undo_a_command() {
-    let mut servers = Servers::start(2028);
+    let mut servers = Servers::start();
     let put_failback = |servers: &mut Servers, n: usize, failback: &str| {
         servers.first["cluster"]["system"]["items"]["failback"] = json!(failback);
         servers.put(n, &["x"]);
@@ -149,7 +149,7 @@ fn a_server_that_returns_with_an_outdated_edit_does_not_undo_a_command() {
 #[test]
 #[ignore = "system"]
 fn a_server_that_starts_with_an_export_gets_its_promised_vote() {
-    let mut servers = Servers::start(2028);
+    let mut servers = Servers::start();
     servers.flip(0, &["server", "remove", "c"], 0);
     servers.local.wait(2).unwrap();
     std::fs::remove_dir_all(servers.local.state_dir().join("c")).unwrap();
@@ -170,7 +170,7 @@ fn a_server_that_starts_with_an_export_gets_its_promised_vote() {
 #[test]
 #[ignore = "system"]
 fn a_pair_with_a_quorum_of_one_takes_a_reload_while_the_peer_is_down() {
-    let extra = Map::from_iter([("edition".to_owned(), json!(2028)), ("quorum".to_owned(), json!(1))]);
+    let extra = Map::from_iter([("quorum".to_owned(), json!(1))]);
     let mut local = healthy(2, 0, &["x"], extra);
     local.kill(1).unwrap();
 
@@ -181,56 +181,8 @@ fn a_pair_with_a_quorum_of_one_takes_a_reload_while_the_peer_is_down() {
 
 #[test]
 #[ignore = "system"]
-fn a_cluster_moves_to_edition_2028_and_back() {
-    let mut servers = Servers::start(2027);
-    servers.flip(0, &["system", "set", "items", "failback=never"], 0);
-
-    servers.first["version"] = json!(1);
-    servers.put(0, &["x", "y"]);
-    assert!(servers.flip(0, &["check", "--strict"], 1).contains("undoes what commands did to system items"));
-
-    servers.first["edition"] = json!(2028);
-    for n in 0..3 {
-        servers.put(n, &["x", "y"]);
-        servers.flip(n, &["reload"], 0);
-    }
-    servers.await_items(&["x", "y"]);
-    assert!(servers.flip(1, &["export"], 0).contains(r#""failback": "never""#));
-    assert!(servers.flip(1, &["check", "--downgrade-to", "0.1.1"], 2).contains("edition"));
-
-    servers.first["edition"] = json!(2027);
-    servers.first["version"] = json!(2);
-    for n in 0..3 {
-        servers.put(n, &["x", "y"]);
-        servers.flip(n, &["reload"], 0);
-    }
-    servers.await_items(&["x", "y"]);
-    servers.flip(1, &["check", "--downgrade-to", "0.1.1"], 0);
-}
-
-#[test]
-#[ignore = "system"]
-fn after_going_back_a_file_removes_an_item_that_a_merged_file_has_added() {
-    let mut servers = Servers::start(2028);
-    servers.put(0, &["x", "y"]);
-    servers.flip(0, &["reload"], 0);
-    servers.flip(0, &["item", "add", "z"], 0);
-
-    servers.first["edition"] = json!(2027);
-    for (version, items) in [(1, &["x", "y"][..]), (2, &["x"])] {
-        servers.first["version"] = json!(version);
-        for n in 0..3 {
-            servers.put(n, items);
-            servers.flip(n, &["reload"], 0);
-        }
-        servers.await_items(&[items, &["z"]].concat());
-    }
-}
-
-#[test]
-#[ignore = "system"]
 fn commands_judge_the_file_merged_into_the_running_config() {
-    let servers = Servers::start(2028);
+    let servers = Servers::start();
     let checks = r#"checks=[{"type": "exec", "command": "/bin/true"}]"#;
     servers.flip(0, &["item", "add", "items", "y"], 0);
     servers.flip(0, &["item", "set", "items", "y", checks], 0);
@@ -260,7 +212,7 @@ fn commands_judge_the_file_merged_into_the_running_config() {
 #[test]
 #[ignore = "system"]
 fn a_file_may_name_a_system_that_a_command_has_added_but_a_typo_is_still_shown() {
-    let mut servers = Servers::start(2028);
+    let mut servers = Servers::start();
     servers.flip(0, &["system", "add", "more", "--handler", "memory"], 0);
     servers.first["servers"][name(1)]["systems"] = json!(["items", "more", "less"]);
     servers.put(1, &["x"]);
@@ -276,7 +228,7 @@ fn a_file_may_name_a_system_that_a_command_has_added_but_a_typo_is_still_shown()
 #[test]
 #[ignore = "system"]
 fn the_file_of_a_pair_may_rely_on_a_third_voter_that_has_joined() {
-    let extra = Map::from_iter([("edition".to_owned(), json!(2028)), ("quorum".to_owned(), json!(1))]);
+    let extra = Map::from_iter([("quorum".to_owned(), json!(1))]);
     let mut local = healthy(2, 0, &["x"], extra);
     let mut file: Value = serde_json::from_slice(&std::fs::read(local.config()).unwrap()).unwrap();
     file["cluster"]["system"]["items"]["isolated"] = json!("drop");
@@ -303,7 +255,7 @@ fn the_file_of_a_pair_may_rely_on_a_third_voter_that_has_joined() {
 #[test]
 #[ignore = "system"]
 fn a_new_host_gets_the_local_keys_that_it_needs_and_no_outdated_key() {
-    let extra = json!({"edition": 2028, "cluster_id": "office", "lua_memory": 32});
+    let extra = json!({"cluster_id": "office", "lua_memory": 32});
     let local = healthy(3, 0, &["x"], extra.as_object().unwrap().clone());
 
     let add = ["server", "add", "d", "127.0.0.1:9", "--systems", "items"];

@@ -38,7 +38,6 @@ fn a_server_runs_only_the_programs_of_its_own_file() {
     let dir = local.state_dir().to_owned();
     let mut config: Value = serde_json::from_slice(&fs::read(local.config()).unwrap()).unwrap();
     remove_key(&mut config);
-    config["edition"] = json!(2028);
     let write = |n: usize, config: &Value| {
         let file = dir.join(format!("{}.json", name(n)));
         fs::write(&file, config.to_string()).unwrap();

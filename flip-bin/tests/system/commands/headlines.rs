@@ -68,7 +68,7 @@ fn cluster(dir: &str) -> Local {
     let check =
         json!({ "type": "exec", "command": "/bin/sh", "args": ["-c", test], "interval": 200, "fall": 1 });
     let system = json!({ "alive": "memory_up", "down": "memory_down", "data": ["x"], "checks": [check] });
-    let top = [("cluster", json!({ "system": { "items": system } })), ("edition", json!(2028))];
+    let top = [("cluster", json!({ "system": { "items": system } }))];
 
     let local = started(3, 1, &[], Map::from_iter(top.map(|(key, value)| (key.to_owned(), value))));
     local.until_all(3, TIMEOUT, Status::can_spare_a_server);

@@ -68,7 +68,7 @@ fn move_to(sites: &Sites, site: usize) {
 #[ignore = "scripts/dev/compat runs it"]
 fn sites_agree_on_their_voters_after_an_upgrade_and_can_go_back() {
     let released = released();
-    let mut sites = Sites::start_released(&released).unwrap();
+    let mut sites = Sites::start(&released, &[], &serde_json::json!({})).unwrap();
     sites.join().unwrap();
     let item = format!("{}/24", vip(GLOBAL));
     sites.flip(0, &["item", "add", "--global", "ip", &item]).unwrap();

@@ -178,7 +178,7 @@ fn the_program_for_arm64_votes_among_servers_of_amd64() -> Result<()> {
     write_config(folder.path())?;
     // qemu has a thread of its own, and flip drops its privileges only while it has no second one.
     let config =
-        folder.read("cluster.json").replacen(r#""edition""#, r#""privileges": "keep", "edition""#, 1);
+        folder.read("cluster.json").replacen(r#""servers""#, r#""privileges": "keep", "servers""#, 1);
     fs::write(folder.path().join("cluster.json"), config)?;
     let (amd64, arm64) = (unpack("x86_64", folder.path())?, unpack("aarch64", folder.path())?);
 

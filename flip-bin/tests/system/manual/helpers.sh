@@ -266,7 +266,7 @@ END
 # check_system NAME KEYS: checks a config with the system in the input, on two servers with these settings.
 check_system() {
     cat >/root/example.json <<END
-{ "edition": 2028, "key": "$(cat /etc/flip/key)", "cluster": { "system": { $(cat) } }, "servers": {
+{ "key": "$(cat /etc/flip/key)", "cluster": { "system": { $(cat) } }, "servers": {
   "a": { "ip": "192.0.2.1", "systems": ["$1"], "config": { $2 } },
   "b": { "ip": "192.0.2.2", "systems": ["$1"], "config": { $2 } }, "c": { "ip": "192.0.2.3" } } }
 END

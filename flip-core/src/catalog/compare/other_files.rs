@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 
-use super::{EntryChanges, ValueSource};
 use crate::base::id::ServerHash;
 use crate::base::sorted_map::SortedMap;
 use crate::catalog::entry::CatalogKey;
@@ -37,18 +36,6 @@ impl Catalog {
             conflicts.push(ListedFileConflict { servers, entries });
         }
         conflicts
-    }
-
-    /// Returns the changes that this server's file would make on a server that runs the file
-    /// `theirs`.
-    pub(crate) fn changes_to(&self, theirs: &FileLayer) -> EntryChanges {
-        let mut changes = EntryChanges::default();
-        for key in self.differing_keys(theirs) {
-            let running = theirs.value(key).as_deref().map(parse_value);
-            let new = self.file().value(key).as_deref().map(parse_value);
-            changes.record(key, running.as_ref(), new.as_ref(), ValueSource::File);
-        }
-        changes
     }
 
     /// Returns the keys of the entries that differ between this server's file and `theirs`. Entries
@@ -96,15 +83,6 @@ impl ConflictingEntry {
             system: system.cloned(),
             item: item.cloned(),
             value: value.and_then(|text| serde_json::from_str(text).ok()),
-        }
-    }
-
-    pub(super) fn key(&self) -> CatalogKey {
-        match (&self.server, &self.system, &self.item) {
-            (Some(id), ..) => CatalogKey::Server(id.clone()),
-            (None, Some(system), Some(item)) => CatalogKey::Item(system.clone(), item.clone()),
-            (None, Some(system), None) => CatalogKey::System(system.clone()),
-            (None, None, _) => CatalogKey::Cluster,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Decides which of two bases is the cluster's. With `"reload": "merge"`, the *base* is the
+//! Decides which of two bases is the cluster's. The *base* is the
 //! cluster's first config file, into which all later files are merged.
 //!
 //! A server without state starts with its own file as the base, which may be an old copy or a new
@@ -47,11 +47,11 @@ impl Catalog {
         let own_times = [self.claimed_base_time(own_hash), self.loaded_file().map(|loaded| loaded.since)];
         match own_times.into_iter().flatten().min() {
             Some(own_time) => (their_time, their_hash) < (own_time, own_hash),
-            // This server knows no time for its own base. If it has a config file of its own with
-            // `"reload": "merge"`, it yields to the claim. Otherwise it has joined and got its base
+            // This server knows no time for its own base. If its own file lists the servers,
+            // it yields to the claim. Otherwise it has joined and got its base
             // from the cluster. It then waits for the claims of both bases, because the first claim
             // to arrive may be a newcomer's.
-            None => local.merges,
+            None => local.lists_servers,
         }
     }
 

@@ -20,6 +20,7 @@ use crate::base::sorted_map::SortedMap;
 use crate::catalog::compare::format_names;
 use crate::catalog::entry::CatalogKey;
 use crate::catalog::file::{FileLayer, parse_value};
+use crate::catalog::migration::EDITION_KEY;
 use crate::catalog::store::Catalog;
 use crate::config::{DEFAULT_PORT, is_ip_in_json};
 
@@ -113,12 +114,13 @@ impl Entries {
         Self(entries)
     }
 
-    /// Leaves out the interfaces of all servers but `me`, because a server's interface is set only
-    /// by the file on that server.
-    pub(super) fn without_other_interfaces(mut self, me: &str) -> Self {
+    /// Leaves out what the file of the server `me` does not set: the interfaces of other servers,
+    /// and `edition`, which belongs to `catalog::migration`.
+    pub(super) fn as_set_by(mut self, me: &str) -> Self {
         let own = CatalogKey::Server(me.to_owned());
         for (key, settings) in self.0.iter_mut().filter(|(key, _)| **key != own) {
-            settings.retain(|path, _| !is_interface(key, path));
+            let is_edition = |path: &KeyPath| *key == CatalogKey::Cluster && *path == [EDITION_KEY];
+            settings.retain(|path, _| !is_interface(key, path) && !is_edition(path));
         }
         self
     }

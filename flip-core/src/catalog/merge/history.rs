@@ -1,4 +1,4 @@
-//! Remembers what the merged config files (`"reload": "merge"`) have changed, so that the next file
+//! Remembers what the merged config files have changed, so that the next file
 //! can be compared with that. The cluster's config is kept in the catalog, and both files and an
 //! operator's commands change it. The *base* is the file on which the catalog is built. *Applied*
 //! is the base with the changes of all later files, but without those of commands.
@@ -6,7 +6,7 @@
 //! An *entry* is a server, a system, an item or the cluster's settings. A `CatalogKey` names an
 //! entry, and a `KeyPath` names one *key* within it, such as a server's `ip`.
 //!
-//! This history is kept in notes. Older releases store and replicate them unread.
+//! This history is kept in notes.
 //!
 //! | note | holds |
 //! | --- | --- |
@@ -15,7 +15,7 @@
 //! | `latest file` | the hash of the file that was merged last, and the highest `version` |
 //!
 //! Each key has a note of its own, so that concurrent changes of one entry do not overwrite each
-//! other. All of them expire when a file with a higher version replaces the base, as do the edits
+//! other. All of them expire if a server of 0.1.5 replaces the base by a higher version, as do the edits
 //! that they describe.
 
 use serde::de::DeserializeOwned;
@@ -30,7 +30,6 @@ use crate::base::limits::MAX_CATALOG_ENTRY_LEN;
 use crate::catalog::change::CatalogTransaction;
 use crate::catalog::entry::{CatalogKey, CatalogRecord, HomeKey, JsonKey, LamportStamp};
 use crate::catalog::store::Catalog;
-use crate::config::ReloadMode;
 
 const APPLIED_PREFIX: &str = "applied ";
 const SEEN_PREFIX: &str = "seen ";
@@ -102,23 +101,7 @@ fn seen_note_key(hash: u64) -> CatalogKey {
     CatalogKey::note(&format!("{SEEN_PREFIX}{hash:016x}"))
 }
 
-/// The entries that merged files have added to a base.
-pub(crate) struct MergedEntries {
-    base_version: u64,
-    keys: Vec<CatalogKey>,
-}
-
 impl Catalog {
-    pub(crate) fn merged_entries(&self) -> MergedEntries {
-        let applied =
-            self.notes_with_prefix(APPLIED_PREFIX).into_iter().filter_map(|note| self.read_applied(note));
-        let added = applied.filter_map(|applied| match applied {
-            Applied::Entry(name, Some(_)) => Some(name.into()),
-            Applied::Entry(_, None) | Applied::Key(..) => None,
-        });
-        MergedEntries { base_version: self.file().version, keys: added.collect() }
-    }
-
     pub(super) fn read_note<T: DeserializeOwned>(&self, key: &CatalogKey) -> Option<T> {
         serde_json::from_str(&self.value(key)?).ok()
     }
@@ -238,15 +221,8 @@ impl Catalog {
         self.latest_file().map(|latest| latest.hash)
     }
 
-    /// Returns whether a file has been merged, or the cluster's settings say that files are.
-    pub(crate) fn merges_files(&self) -> bool {
-        let settings = self.value(&CatalogKey::Cluster).unwrap_or_default();
-        self.value(&CatalogKey::note(LATEST_FILE)).is_some()
-            || ReloadMode::of_text(&settings) == ReloadMode::Merge
-    }
-
     /// Returns the highest `version` that a file of this cluster is known to have had.
-    pub(super) fn highest_version(&self) -> u64 {
+    pub(crate) fn highest_version(&self) -> u64 {
         let merged = self.latest_file().map_or(0, |latest| latest.version);
         let loaded = self.loaded_file().map_or(0, |loaded| loaded.file.version);
         self.file().version.max(merged).max(loaded)
@@ -317,29 +293,6 @@ impl CatalogTransaction {
             self.set_bound_note(catalog, note, &text, stamp);
         }
         Ok(())
-    }
-
-    /// Leaves it to a file that has just replaced the base whether the entries of merged files stay.
-    /// Their records look like those of commands, which outlast any file.
-    ///
-    /// They are bound to the former base instead of being removed. So a server that gets these
-    /// records before the new file does not lose the entries in between.
-    pub(crate) fn expire_merged_entries(
-        &mut self,
-        catalog: &mut Catalog,
-        merged: MergedEntries,
-        stamp: LamportStamp,
-    ) {
-        if catalog.file().version <= merged.base_version {
-            return;
-        }
-
-        for key in merged.keys {
-            if let Some(record) = catalog.active(&key).filter(|record| record.value.is_some()) {
-                let record = CatalogRecord { stamp, bound: Some(merged.base_version), ..record.clone() };
-                self.put(catalog, key, record);
-            }
-        }
     }
 
     /// Records a file as seen, and as the latest one.

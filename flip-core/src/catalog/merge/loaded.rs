@@ -1,9 +1,9 @@
-//! The config file that this server loaded last. With `"reload": "merge"`, the next file counts
+//! The config file that this server loaded last. The next file counts
 //! only as far as it differs from this one. Each server keeps its own copy in its state dir:
 //!
 //! ```text
 //! flip loaded 1
-//! {"version":0,"base":{"version":0,"hash":123},"since":456}
+//! {"version":0,"base":{"version":0,"hash":123},"since":456,"fresh":true}
 //! the cluster-wide part of the file, as JSON
 //! ```
 //!
@@ -32,6 +32,8 @@ pub(crate) struct LoadedFile {
     base: Base,
     /// Since when this server has that base, in milliseconds.
     pub(super) since: u64,
+    /// True if no earlier release had run the catalog (`catalog::migration`).
+    is_fresh: bool,
 }
 
 /// The file layer into which a file was merged.
@@ -46,6 +48,8 @@ struct Header {
     version: u64,
     base: Base,
     since: u64,
+    #[serde(default)]
+    fresh: bool,
 }
 
 impl LoadedFile {
@@ -58,19 +62,20 @@ impl LoadedFile {
         // its own file win against the cluster's base.
         let after_others = catalog.latest_claimed_base_time().map_or(0, |since| since.saturating_add(1));
         let since = catalog.loaded_file().map_or(generation.max(after_others), |loaded| loaded.since);
-        Self { file, base, since }
+        Self { file, base, since, is_fresh: !catalog.is_inherited }
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let header = Header { version: self.file.version, base: self.base, since: self.since };
+        let header =
+            Header { version: self.file.version, base: self.base, since: self.since, fresh: self.is_fresh };
         format!("{MAGIC}{}\n{}", json!(header), self.file.text).into_bytes()
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (header, text) = str::from_utf8(bytes).ok()?.strip_prefix(MAGIC)?.split_once('\n')?;
-        let Header { version, base, since } = serde_json::from_str(header).ok()?;
+        let Header { version, base, since, fresh } = serde_json::from_str(header).ok()?;
         let file = FileLayer::from_text(version, text).filter(|file| !file.is_empty())?;
-        Some(Self { file, base, since })
+        Some(Self { file, base, since, is_fresh: fresh })
     }
 
     /// Returns whether the file was merged into a base that has lost against `base`, the present
@@ -92,6 +97,17 @@ impl Catalog {
     pub fn restore_loaded_file(&mut self, bytes: &[u8], local: &LocalSettings) {
         self.own_files.loaded = LoadedFile::decode(bytes)
             .map(|loaded| LoadedFile { file: loaded.file.localized(local), ..loaded });
+
+        // A new cluster may be restarted before it has had a quorum for its migration.
+        if self.needs_migration() && self.loaded_file().is_some_and(|loaded| loaded.is_fresh) {
+            self.is_inherited = false;
+        }
+    }
+
+    /// Returns whether 0.1.5 has run this server, and has ignored the file for its lower `version`.
+    /// The file then counts as loaded, or its old values would come back.
+    pub(crate) fn was_ignored(&self, file: &FileLayer) -> bool {
+        self.is_inherited && self.loaded_file().is_none() && file.version < self.file().version
     }
 
     /// Returns whether a file has the same content as the one that this server loaded last.

@@ -1,4 +1,4 @@
-//! A config file as an edit (`"reload": "merge"`): the file changes what its author has changed in
+//! A config file as an edit: the file changes what its author has changed in
 //! it, and nothing else. That is a three-way merge, as in `kubectl apply`. At a start and at a
 //! reload, `node::replica::file_merge` makes a `MergePlan` and applies it to the catalog.
 //!
@@ -113,13 +113,14 @@ impl<'f> MergePlan<'f> {
         let cluster_version = catalog.highest_version();
         let has_highest_version = file.version > cluster_version;
         let loaded_file = catalog.loaded_file().filter(|_| !has_highest_version).map(|loaded| &loaded.file);
+        let loaded_file = loaded_file.or(catalog.was_ignored(file).then_some(file));
         let selection = match (scope, loaded_file) {
             (MergeScope::Changes, Some(loaded)) => Selection::between(loaded, file),
             _ => Selection::All,
         };
-        let entries_of = |file| Entries::of_file(file, &selection).without_other_interfaces(me);
+        let entries_of = |file| Entries::of_file(file, &selection).as_set_by(me);
         let (entries, loaded) = (entries_of(file), loaded_file.map(entries_of));
-        let applied = catalog.applied_entries(&selection).without_other_interfaces(me);
+        let applied = catalog.applied_entries(&selection).as_set_by(me);
         let is_seen = catalog.has_seen(file.entries_hash);
 
         let mut applied_changes = applied.edit_to(&entries);
@@ -367,7 +368,7 @@ pub enum FileRefusal {
     },
     /// Its changes make no valid config with those of commands and other files.
     Conflict(String),
-    /// All of it was to count, but it has `"reload": "replace"`.
+    /// `--replace` was asked for the file of a server that joins.
     NotMerged,
 }
 
@@ -384,9 +385,7 @@ impl fmt::Display for FileRefusal {
                 "the config file has version {file}, but the cluster runs version {cluster}; remove `version` \
                  from the file, or raise it"
             ),
-            Self::NotMerged => f.write_str(
-                "--replace is for a file with \"reload\": \"merge\"; raise the `version` of this one instead",
-            ),
+            Self::NotMerged => f.write_str("--replace needs a file that lists the servers"),
             Self::Conflict(why) => write!(f, "the config file conflicts with the running config: {why}"),
         }
     }

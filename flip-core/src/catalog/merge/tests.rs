@@ -1,7 +1,7 @@
 use serde_json::{Map, Value, json};
 
 use super::*;
-use crate::catalog::{Edit, LocalSettings, ReplaceWarning, load_at_start, open};
+use crate::catalog::{Edit, LocalSettings, load_at_start, open};
 use crate::config::{self, ConfigOverrides, ConfigSource};
 
 /// Returns a file with the servers a to c, after a change.
@@ -386,33 +386,6 @@ fn the_loaded_file_survives_a_restart_and_a_damaged_one_counts_as_none() {
         catalog.restore_loaded_file(&bytes[..length], &local);
         assert!(catalog.loaded_file().is_none(), "{length} bytes");
     }
-}
-
-#[test]
-fn a_file_that_replaces_warns_of_what_it_would_ignore_hide_or_undo() {
-    let older = |version: u64, failback: &str| {
-        let mut file = with_setting("failback", json!(failback));
-        file["edition"] = json!(2027);
-        file["version"] = json!(version);
-        file
-    };
-    let mut cluster = Cluster::new(&older(2, "auto"));
-    cluster.set("when_all_fail", json!("release"));
-
-    let messages = |file: Value| {
-        let warnings = ReplaceWarning::all(&read(&file, "a").0, &cluster.catalog);
-        warnings.into_iter().map(|warning| warning.message).collect::<Vec<_>>()
-    };
-    assert_eq!(messages(older(2, "auto")), [""; 0]);
-    assert_eq!(
-        messages(older(1, "never")),
-        ["the file is ignored: it has version 1, but the cluster runs version 2"]
-    );
-    assert_eq!(messages(older(2, "never"))[1], "commands override what the file changes in system ip");
-    assert_eq!(
-        messages(older(3, "auto")),
-        ["the file undoes what commands did to system ip (when_all_fail)"]
-    );
 }
 
 /// The rule of vippy. b has never seen version 6 of a, and its own file has not changed the item 2.

@@ -17,11 +17,14 @@ impl Check {
         digest.number(u64::from(self.rise));
         digest.number(u64::from(self.fall));
 
-        // A check without `passes_on` adds nothing, so its digest equals that of releases which do
-        // not know this key.
+        // For these kinds, the default has never been a part of the digest.
+        let hides_default = matches!(
+            self.kind,
+            CheckKind::Postgres { .. } | CheckKind::Pgbouncer { .. } | CheckKind::Ping { .. }
+        );
         match self.passes_on {
-            None => {}
-            Some(PassesOn::All) => digest.text("passes_on: all"),
+            None if hides_default => {}
+            None | Some(PassesOn::All) => digest.text("passes_on: all"),
             Some(PassesOn::One) => digest.text("passes_on: one"),
             Some(PassesOn::Holder) => digest.text("passes_on: holder"),
         }

@@ -31,7 +31,7 @@ settings! {
         /// The status codes that count as success.
         status: Vec<(u16, u16)> = "status",
             Custom("a status code, a range such as `\"200-299\"`, or an array", read_status_ranges),
-            r#"[200, "300-399"]"#, default_json "200-299", default vec![(200, 299)];
+            r#"[200, "300-399"]"#, default_json "200-399", default vec![(200, 399)];
         /// The exact response body.
         body_equals: Option<Secret<String>> = "body_equals",
             Optional(Confidential(CheckText("the expected response body", "a string"))), r#""ok""#,
@@ -140,7 +140,7 @@ fn read_status_ranges(node: &JsonNode, problems: &mut Problems) -> Option<Vec<(u
     const EXPECTED: &str = "a status code from 100 to 599, or a range such as \"200-299\"";
     let elements = node.one_or_many(problems);
     if elements.is_empty() {
-        let help = "remove `status` to accept 200 to 299";
+        let help = "remove `status` to accept 200 to 399";
         return node.invalid_with_help("at least one status code", help, problems);
     }
 

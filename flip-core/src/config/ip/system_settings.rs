@@ -45,7 +45,8 @@ settings! {
         kill_connections: bool = "kill_connections", TrueOrFalse, "true";
         /// Lets clients notice that an address has a new holder, so that they [connect
         /// again](network.md#connections) at once.
-        tickle: bool = "tickle", TrueOrFalse, "true";
+        tickle: bool = "tickle", TrueOrFalse, "false",
+            default_text "`true`, unless the system's `interface` is `lo`";
         /// How long the old server keeps serving the open connections of an address after a
         /// [planned move](network.md#moves-that-break-no-connection). 0 drops them with the move.
         finish: Duration = "finish", finish::FINISH, r#""10m""#;

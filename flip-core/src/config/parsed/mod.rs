@@ -30,7 +30,6 @@ pub(super) use self::server::{MemberKeys, ParsedServer, ServerAddress, read_addr
 pub(super) use self::system::{ParsedCluster, ParsedItem, ParsedSystem, TrialMode, item_name, read_cluster};
 use super::admin::{self, AdminConfig};
 use super::duration::DurationForm;
-use super::edition::{self, EDITION, Edition, FIRST_EDITION};
 use super::federation::{self, FederationConfig};
 use super::forms::{Confidential, Custom, FILE_PATH, OneOf, Optional, Text, WholeNumber, WithLocation};
 use super::join::{self, SeedAddress};
@@ -41,8 +40,8 @@ use super::rows::{Settings, settings};
 use super::scripts::{self, ParsedLua};
 use super::source::{LocatedValue, SourceLocation};
 use super::{
-    ClusterRules, LogLevel, NamedScript, PrivilegeSettings, Profile, ReloadMode, Timing, bounds, first,
-    handlers, policy, privileges, witness,
+    ClusterRules, LogLevel, NamedScript, PrivilegeSettings, Profile, Timing, bounds, first, handlers, policy,
+    privileges, witness,
 };
 use crate::base::secret::Secret;
 
@@ -71,9 +70,8 @@ settings! {
         /// A number of your choice. A file with a lower one than an earlier file is refused, and
         /// one with a higher one overrides all earlier files.
         version: u64 = "version", Custom("a whole number", read_version), "7", default_json 0;
-        /// Selects the defaults that are shown here. Set it to 2028: other files have
-        /// [older ones](older.md#editions).
-        edition: Option<u64> = "edition", Optional(WholeNumber("an edition", FIRST_EDITION..=EDITION)), "2028";
+        /// Has no effect.
+        edition: Option<u64> = "edition", Optional(WholeNumber("an edition", 2027..=super::EDITION)), "2028";
         /// The servers that [vote](voters.md#who-votes) on whether a silent server is down.
         voters: Option<LocatedValue<Vec<LocatedValue<String>>>> = "voters",
             WithLocation(Custom("an array of server ids", read_voters)), r#"["web1", "web2", "vote"]"#,
@@ -155,10 +153,8 @@ settings! {
         join_systems: Option<Vec<LocatedValue<String>>> = "join_systems",
             Optional(Custom("an array of system names", join::read_join_systems)), r#"["ip"]"#,
             default_text "such a server does not start";
-        /// `merge`: a reload or a start applies [what was changed in the file](change-config.md#edit-the-file),
-        /// and keeps what commands have done. `replace` is
-        /// [the older way](older.md#a-file-that-replaces-the-config).
-        reload: ReloadMode = "reload", OneOf(&ReloadMode::NAMES), r#""merge""#;
+        /// Has no effect: a reload or a start always applies [what was changed in the file](change-config.md#edit-the-file).
+        reload: Option<()> = "reload", Optional(Custom("`\"merge\"`", read_reload)), r#""merge""#;
         /// The lowest level that is logged; `fatal` logs only the error that stops the daemon.
         /// `--log-level` overrides it.
         log_level: LogLevel = "log_level", OneOf(&LOG_LEVELS), r#""debug""#, default LogLevel::Info;
@@ -195,18 +191,16 @@ pub(super) fn read(
     scripts: &[NamedScript],
     problems: &mut Problems,
 ) -> Option<ParsedConfig> {
-    problems.edition = Edition::of(root);
-
     let fields = root.fields("an object with the key `servers`", TOP_LEVEL_SECTIONS, problems)?;
     let (mut parsed, _) = ParsedConfig::parse(&fields, problems);
     parsed.read_timings_and_local_keys(root, &fields, problems);
 
-    // The defaults of `isolated` come first, because those of the edition depend on them.
+    // The defaults of `isolated` come first, because those of `defaults` depend on them.
     handlers::apply_default_isolation(&mut parsed, scripts);
     first::apply_default_isolation(&mut parsed);
     super::services::apply(root, &mut parsed, scripts, problems);
     super::stop_timeout::apply(root, &mut parsed, scripts, problems);
-    edition::apply(root, &mut parsed, scripts, &mut problems.edition);
+    super::defaults::apply(&mut parsed, scripts);
     Some(parsed)
 }
 
@@ -250,6 +244,16 @@ impl ParsedConfig {
 fn named_profile(fields: &Fields) -> Option<Profile> {
     let name = fields.get("profile")?.value.as_string_lit()?;
     Profile::NAMES.into_iter().find(|(known, _)| name.value == *known).map(|(_, profile)| profile)
+}
+
+fn read_reload(node: &JsonNode, problems: &mut Problems) -> Option<()> {
+    const MERGE: &str = "\"merge\"";
+
+    if node.text(MERGE, problems)?.value == "merge" {
+        return Some(());
+    }
+    let help = "remove `reload`: a file now changes only what was edited in it, and needs no `version`";
+    node.invalid_with_help(MERGE, help, problems)
 }
 
 /// Only checks the version: the catalog interprets it.

@@ -63,9 +63,8 @@ pub(super) fn find_quorum(parsed: &ParsedConfig, voters: usize, problems: &mut P
     }
 
     // A quorum below the majority is meant for a pair of servers, and is easily forgotten when a
-    // third one joins. It is overruled only if the file opts in through its key `edition`, so that
-    // older files keep their meaning.
-    if quorum < majority && voters > 2 && problems.edition.limits_quorum_to_pairs() {
+    // third one joins.
+    if quorum < majority && voters > 2 {
         let message = format!("`quorum` {quorum} is not a majority of {voters} voters; using {majority}");
         problems.warning(&given.at, message, "remove `quorum`: only a pair may do with less than a majority");
         return Some(majority);

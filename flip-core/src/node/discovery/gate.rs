@@ -147,17 +147,15 @@ impl Gate {
         awaited
     }
 
-    /// Begins a force for a stored edit with `--force`, or for a file that deletes voters.
+    /// Begins a force for a stored edit with `--force`.
     fn take_forced_changes(&mut self, parts: &mut ClusterParts<'_>) {
-        let ClusterParts { base, replica, voters } = parts;
+        let ClusterParts { base, replica, .. } = parts;
         // Right after its start, this node has not heard the voters that are up.
         if !replica.has_forced_change() || !base.members.is_discovery_done(&base.cx, base.cx.now) {
             return;
         }
 
-        // A file forces only at the start, and not if the quorum is lost a moment later.
-        let is_forced_by_file = replica.take_deleted_voters() && !voters.can_agree(base);
-        if replica.take_forced_change() || is_forced_by_file {
+        if replica.take_forced_change() {
             self.begin_force(ForceStep::Change, base.cx.now);
         }
     }

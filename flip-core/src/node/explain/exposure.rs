@@ -140,16 +140,8 @@ impl Observer<'_> {
         let is_planned = obstacles.iter().all(|(_, obstacle)| obstacle.planned);
         let cause = if is_planned { ExposureCause::Operator } else { ExposureCause::Trouble };
 
-        let mut by_server: Vec<_> =
+        let by_server: Vec<_> =
             obstacles.into_iter().map(|(server, obstacle)| (server, obstacle.reason)).collect();
-        let may_be_expected_failure = by_server.iter().any(|(server, _)| {
-            self.items.fitness.may_fail_checks_as_standby(self.base, &self.items.table, *server, at)
-        });
-        if may_be_expected_failure && let Some((_, last)) = by_server.last_mut() {
-            last.push_str(
-                r#"; if this is expected on a standby, set "passes_on" in the check (docs/checks.md)"#,
-            );
-        }
         ExposureReasons { cause, lacks_votes: exposed.because == TakeoverBlocker::Quorum, by_server }
     }
 

@@ -72,10 +72,12 @@ impl Observer<'_> {
     /// Returns a server's fault, if somebody has to repair it. A standby is expected to lack a
     /// role.
     fn unexpected_fault(&self, server: usize, at: ItemRef) -> Option<FaultKind> {
-        let Self { base, items, .. } = self;
         self.fault_on(server, at).filter(|kind| match kind {
-            FaultKind::Unusable | FaultKind::Preflight | FaultKind::NoResult | FaultKind::StaleResult => true,
-            FaultKind::Check => !items.fitness.may_fail_checks_as_standby(base, &items.table, server, at),
+            FaultKind::Check
+            | FaultKind::Unusable
+            | FaultKind::Preflight
+            | FaultKind::NoResult
+            | FaultKind::StaleResult => true,
             // The daemon reports all that fails beside the role.
             FaultKind::Role => self.reported_problem(at, server).is_some(),
             _ => false,

@@ -42,7 +42,7 @@ impl Observer<'_> {
 
     /// Returns why a server cannot take an item now, although the config allows it there.
     pub(super) fn standby_obstacle(&self, at: ItemRef, server: usize) -> StandbyObstacle {
-        let Self { base, items, .. } = self;
+        let base = self.base;
         let LowerLayers { cx, gossip, members, .. } = base;
 
         if let Some(gone) = self.absence_reason(server) {
@@ -71,12 +71,7 @@ impl Observer<'_> {
         };
 
         let reason = self.describe_fault(at, server, kind);
-        // Some checks pass on only one server at a time, such as that for a database's primary. A
-        // standby is expected to fail them, so that is no fault.
-        StandbyObstacle {
-            reason,
-            planned: items.fitness.may_fail_checks_as_standby(base, &items.table, server, at),
-        }
+        StandbyObstacle { reason, planned: false }
     }
 
     /// Phrases a server's fault: first its kind, which all clients may read, and then the server's

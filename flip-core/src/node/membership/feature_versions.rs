@@ -57,6 +57,13 @@ impl Membership {
         is_below && self.is_up_and_responsive(server)
     }
 
+    /// Returns whether a server has stated its version, or will not.
+    pub(crate) fn knows_release(&self, server: usize) -> bool {
+        self.records.get(server).feature_version.is_some()
+            || !self.is_up_and_responsive(server)
+            || self.answers_below_version(server, FEATURE_VERSION)
+    }
+
     /// Returns whether a server answers, and runs an older release than this node.
     pub(crate) fn runs_older_release(&self, cx: &Ctx, server: usize) -> bool {
         server != cx.config.me && self.answers_below_version(server, FEATURE_VERSION)

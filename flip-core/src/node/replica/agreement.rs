@@ -102,13 +102,8 @@ impl ReplicaManager {
         std::mem::take(&mut self.replica.agreement.is_forced)
     }
 
-    /// Returns true once if this server has started with a file that deletes voters.
-    pub(crate) fn take_deleted_voters(&mut self) -> bool {
-        std::mem::take(&mut self.replica.catalog.has_deleted_voters)
-    }
-
     pub(crate) const fn has_forced_change(&self) -> bool {
-        self.replica.agreement.is_forced || self.replica.catalog.has_deleted_voters
+        self.replica.agreement.is_forced
     }
 
     /// Returns whether this disk has everything that a server's catalog had at the time `since`. If

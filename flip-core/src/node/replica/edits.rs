@@ -83,7 +83,7 @@ impl ReplicaManager {
                 (RequestedChange::Edits(edits.clone()), answer_after, *timeout)
             }
             Command::File { text, scripts } => (
-                RequestedChange::ReplaceFile(text.clone(), scripts.clone()),
+                RequestedChange::LocalFile(text.clone(), scripts.clone()),
                 AnswerAfter::LocalWrite,
                 limits::INTERNAL_EDIT_TIMEOUT,
             ),

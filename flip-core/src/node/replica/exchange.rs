@@ -24,7 +24,7 @@ pub(super) use self::peers::PeerCatalogs;
 pub(super) use self::pull::{FullSyncProgress, PullSchedule};
 use crate::base::event::Event;
 use crate::base::id::ServerHash;
-use crate::catalog::{CatalogDigest, LocalSettings};
+use crate::catalog::CatalogDigest;
 use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::{Replica, ReplicaManager};
@@ -110,14 +110,12 @@ impl ReplicaManager {
         }
     }
 
-    /// Handles a different config file of the same version. With `"reload": "merge"`, that is
-    /// normal for a server that has started without state, and the catalog timer begins to settle
-    /// it (see `prefers_file`). Otherwise the conflict is reported to the operator.
+    /// Handles a different config file of the same version. That is normal for a server that has
+    /// started without state, and the catalog timer begins to settle it (see `prefers_file`). In the
+    /// library and in a federation, the conflict is reported.
     fn on_file_conflict(&mut self, base: &mut LowerLayers, server: usize, version: u64) {
         let replica = &mut self.replica;
-        // `local.merges` means that this server's own file has that setting. `local.joins` means
-        // that this server joins the cluster, so the cluster's file has to be asked instead.
-        if replica.local.merges || (replica.local.joins && replica.catalog.merges_files()) {
+        if replica.local.has_operator_file() {
             self.schedule_catalog_timer(base);
         } else {
             replica.peers.on_file_conflict();
@@ -186,16 +184,14 @@ impl Replica {
 
     /// Returns whether another server's config file replaces this server's file in the catalog.
     ///
-    /// The higher version wins. Between two files of one version, an operator has to choose, with
-    /// two exceptions. Where files are merged, the file that has been in use longer wins. In a
-    /// program that embeds flip as a library, the two files come from two bootstraps and nobody
-    /// could edit them, so their hashes decide.
+    /// The higher version wins, which only a server of 0.1.5 can have raised. Between two files of
+    /// one version, the one that has been in use longer wins. In the library, the two come from two
+    /// bootstraps and nobody could edit them, so their hashes decide.
     pub(super) fn prefers_file(&self, rank: (u64, bool), hash: u64) -> bool {
         let own = self.catalog.file();
-        let LocalSettings { joins, merges, library, .. } = self.local;
         match rank.cmp(&own.rank()) {
-            Ordering::Equal if library.is_some() => hash > own.hash,
-            Ordering::Equal => (joins || merges) && self.catalog.prefers_base(hash, &self.local),
+            Ordering::Equal if self.local.library.is_some() => hash > own.hash,
+            Ordering::Equal => self.local.has_operator_file() && self.catalog.prefers_base(hash, &self.local),
             order => order.is_gt(),
         }
     }

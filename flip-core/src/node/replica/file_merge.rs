@@ -1,5 +1,5 @@
-//! Merges this server's config file into the catalog if the file has `"reload": "merge"`. This
-//! module decides when, and `catalog::merge` decides what changes. A start (`startup`) and a reload
+//! Merges this server's config file into the catalog. This module decides
+//! when, and `catalog::merge` decides what changes. A start (`startup`) and a reload
 //! (`reload`) take the same steps:
 //!
 //! 1. The server pulls the latest edits from the voters, and meanwhile runs its stored config. With
@@ -98,11 +98,12 @@ impl ReplicaManager {
 
         self.poll_reloads(base);
         self.poll_startup_merge(base);
+        self.poll_migration(base);
     }
 
     /// Returns whether this disk has all edits that were acknowledged before `since`. If not, it
     /// pulls them.
-    fn has_latest_edits(&mut self, base: &mut LowerLayers, since: Time) -> bool {
+    pub(super) fn has_latest_edits(&mut self, base: &mut LowerLayers, since: Time) -> bool {
         let voters: Vec<_> = base.cx.other_voters().filter(|voter| !base.members.is_gone(*voter)).collect();
         let mut pulled = 0;
         for voter in &voters {
@@ -131,7 +132,8 @@ impl Replica {
         let (merges, own_files) = (&self.file_merges, &self.catalog.own_files);
         // `loaded_file` hides a file that was merged into another base than the present one.
         let has_base_changed = own_files.loaded.is_some() && self.catalog.loaded_file().is_none();
-        if has_base_changed || !merges.reloads.is_empty() || self.due_base_claim().is_some() {
+        let has_edit = self.due_base_claim().is_some() || self.catalog.needs_migration();
+        if has_base_changed || !merges.reloads.is_empty() || has_edit {
             return Some(merges.next_poll);
         }
 
@@ -181,12 +183,6 @@ impl Replica {
         if self.file_merges.startup != StartupMerge::Queued {
             self.file_merges.startup = StartupMerge::Due;
         }
-    }
-
-    /// Forgets the loaded file, because this server has one with `"reload": "replace"` now.
-    pub(super) fn forget_loaded(&mut self) {
-        let own_files = std::mem::take(&mut self.catalog.own_files);
-        self.file_merges.is_loaded_unsaved |= own_files.loaded.is_some();
     }
 
     /// Writes the loaded file to the state dir, if it has changed. That comes after its edit, so a

@@ -8,8 +8,7 @@ use serde_json::{Map, Value};
 
 use crate::base::id::ServerHash;
 use crate::base::quorum::majority;
-use crate::base::sorted_map::SortedMap;
-use crate::catalog::{Catalog, Edit, EntryChanges, PER_HOST_INTERFACE_HINT, describe_changes_by_server};
+use crate::catalog::{Catalog, Edit};
 use crate::config::ItemMode;
 use crate::config::{Config, VOTES};
 use crate::io::Command;
@@ -89,47 +88,11 @@ impl ReplicaManager {
     }
 }
 
-/// One of several config files with the same version.
-#[derive(Default)]
-struct FileVariant {
-    /// The servers that have it.
-    ids: Vec<String>,
-    /// The result of [`Catalog::changes_to`] for it; none for this server's own file, and for one
-    /// that has not been fetched.
-    changes: Option<EntryChanges>,
-}
-
-/// Returns the hint about conflicting files of one version: which servers have which, and what this
-/// server's file would change on the others if it had a higher version.
+/// Returns the hint about servers that have begun with different files, and have not agreed on one.
 fn file_conflict_hint(cx: &Ctx, catalog: &Catalog) -> OperatorHint {
-    let me = &cx.config.my().id;
-    let mut by_hash: SortedMap<u64, FileVariant> = SortedMap::new();
-    by_hash.entry(catalog.file().hash).or_default().ids.push(me.clone());
-    for (server, other) in catalog.file_conflicts() {
-        let variant = by_hash.entry(other.hash).or_default();
-        variant.ids.push(name_of(cx, *server));
-        if variant.changes.is_none() {
-            variant.changes = other.file.as_ref().map(|file| catalog.changes_to(file));
-        }
-    }
-
-    let version = catalog.file().version;
-    let files: Vec<_> =
-        by_hash.iter().map(|(hash, variant)| format!("{} ({hash:016x})", variant.ids.join(", "))).collect();
-    let mut problem =
-        format!("config files with the same version ({version}) differ: {}", files.join(" and "));
-    let known = by_hash.values().filter_map(|variant| Some((&variant.ids, variant.changes.as_ref()?)));
-    let changes = describe_changes_by_server(known);
-    if !changes.is_empty() {
-        problem += &format!(". With \"version\": {}, the file on {me} would, {changes}", version + 1);
-    }
-
-    let hint = OperatorHint::new(problem).act(
-        "increase `version` in the config file that you want to keep, then run `flip reload` on that server",
-    );
-    let has_interface =
-        by_hash.values().flat_map(|variant| &variant.changes).any(|changes| changes.interface);
-    if has_interface { hint.act(PER_HOST_INTERFACE_HINT) } else { hint }
+    let others: Vec<_> = catalog.file_conflicts().keys().map(|server| name_of(cx, *server)).collect();
+    let problem = format!("{} began with another config file than this server", others.join(", "));
+    OperatorHint::new(problem).act("if that lasts, upgrade flip on all servers: the older file then wins")
 }
 
 /// Returns a hint if another server has an entry that is so old that this catalog takes it for a

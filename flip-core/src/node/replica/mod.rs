@@ -41,6 +41,7 @@ pub(crate) mod hints;
 mod inquiry;
 pub(crate) mod join;
 pub(crate) mod lookups;
+mod migration;
 mod modes;
 mod participation;
 mod precheck;
@@ -131,6 +132,7 @@ pub(crate) struct Replica {
     /// True if a voter gives new members their share of the items of programs.
     has_balancer: bool,
     balancer: balancer::Balancer,
+    migration: migration::MigrationState,
     held_voter_edit: Option<voter_edits::HeldVoterEdit>,
     agreement: agreement::AgreementState,
     file_merges: file_merge::FileMerges,
@@ -242,12 +244,14 @@ enum RequestedChange {
         item: String,
         mode: ItemMode,
     },
-    /// A file with `"reload": "replace"`.
-    ReplaceFile(String, Vec<ResolvedScript>),
+    /// The file of a server that joins, which has only settings of that server: its text and scripts.
+    LocalFile(String, Vec<ResolvedScript>),
     /// A file with `"reload": "merge"`.
     MergeFile(Box<file_merge::MergeRequest>),
     /// Copies the voters on which the servers have agreed into the config.
     CopyVoters(Vec<String>),
+    /// The edit of [`crate::catalog::migration`].
+    Migration,
     /// The removal of servers that have been away for this long.
     RemoveAbsent(Vec<String>, Duration),
 }
@@ -260,14 +264,15 @@ impl RequestedChange {
             Self::MergeFile(_) => true,
             Self::Stays(_)
             | Self::Mode { .. }
-            | Self::ReplaceFile(..)
+            | Self::LocalFile(..)
+            | Self::Migration
             | Self::CopyVoters(_)
             | Self::RemoveAbsent(..) => false,
         }
     }
 
     const fn is_file(&self) -> bool {
-        matches!(self, Self::ReplaceFile(..) | Self::MergeFile(_))
+        matches!(self, Self::LocalFile(..) | Self::MergeFile(_))
     }
 }
 
@@ -373,7 +378,7 @@ impl ReplicaManager {
     pub(crate) fn restore_catalog(&mut self, base: &mut LowerLayers, catalog: Catalog, local: LocalSettings) {
         self.replica = Replica::new(catalog, local, base.cx.generation);
         self.has_catalog = true;
-        self.start_file_merge(base);
+        self.schedule_catalog_timer(base);
     }
 
     /// Returns the catalog on this node's disk; none in a node with a fixed config.
@@ -502,6 +507,7 @@ impl Replica {
             rebalance_due: None,
             has_balancer: false,
             balancer: balancer::Balancer::default(),
+            migration: migration::MigrationState::default(),
             held_voter_edit: None,
             agreement: agreement::AgreementState::default(),
             file_merges: file_merge::FileMerges::default(),

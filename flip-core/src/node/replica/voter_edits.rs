@@ -47,7 +47,7 @@ impl Replica {
         // `CopyVoters` only copies the agreed set into the config.
         let is_exempt = request.force || matches!(request.change, RequestedChange::CopyVoters(_));
         let concerns_voters =
-            !changed_voters(before, after).is_empty() || self.needs_first_voter_set(&request.change, after);
+            !changed_voters(before, after).is_empty() || self.needs_first_voter_set(&request.change);
         if is_exempt || !concerns_voters {
             return Ok(false);
         }
@@ -59,8 +59,8 @@ impl Replica {
     }
 
     /// Returns whether a change has to wait until the voters of a new cluster have agreed on their
-    /// first set. `after` is the resulting config.
-    fn needs_first_voter_set(&self, change: &RequestedChange, after: &Config) -> bool {
+    /// first set.
+    fn needs_first_voter_set(&self, change: &RequestedChange) -> bool {
         if !self.agreement.awaits_first_voter_set {
             return false;
         }
@@ -72,12 +72,9 @@ impl Replica {
             RequestedChange::Edits(edits) => edits.iter().any(|edit| {
                 !matches!(edit, Edit::SetServer { new: true, .. }) && self.catalog.vote_set_by(edit).is_some()
             }),
-            // A new file is replicated separately from the list that says which members vote. A
-            // server that has received only the file would count all members as initial voters.
-            RequestedChange::ReplaceFile(..) => {
-                after.voters.len() < after.servers.len() && !self.catalog.file().lists_voters()
-            }
             RequestedChange::MergeFile(_)
+            | RequestedChange::LocalFile(..)
+            | RequestedChange::Migration
             | RequestedChange::Stays(_)
             | RequestedChange::Mode { .. }
             | RequestedChange::CopyVoters(_)

@@ -216,8 +216,5 @@ impl Replica {
     fn adopt_local_settings(&mut self, local: LocalSettings) {
         self.local = local;
         self.catalog.file_rejection = None;
-        if !self.local.merges {
-            self.forget_loaded();
-        }
     }
 }

@@ -263,8 +263,8 @@ impl SimWorld {
                 core.contains(at) && catalogs.lost.iter().all(|(lost, when)| lost != at || when < since)
             });
             let version = files.map(|(_, version, _)| *version).max().unwrap_or_default();
-            if catalog.file().version < version {
-                let here = catalog.file().version;
+            let here = catalog.highest_version();
+            if here < version {
                 wrong.push(format!("n{host} has a file of version {here}, and one of {version} was taken"));
             }
             let shelf = &mut catalogs.shelves[host];

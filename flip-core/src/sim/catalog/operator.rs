@@ -260,7 +260,7 @@ impl SimWorld {
         crate::sim::reached!("catalog: an edit was not acknowledged in time");
     }
 
-    /// Repairs what needs a person, one thing at a time: files of one version that differ, and
+    /// Repairs what needs a person, one thing at a time: a file that a start has refused, and
     /// edits that together make no valid config.
     pub(in crate::sim) fn look_after_catalogs(&mut self) {
         if self.catalogs.is_none() {
@@ -272,33 +272,36 @@ impl SimWorld {
         let mut troubled = None;
         for index in 0..self.hosts.len() {
             let status = self.hosts[index].node.as_ref().filter(|_| self.hosts[index].runs(self.now));
+            let has_invalid_edits = status.is_some_and(|node| node.parts.replica.config_error().is_some());
             // A server that lost its catalog refuses every edit and refers to others.
             let status = status.and_then(|node| node.catalog_status()).filter(|status| status.complete);
             let Some(catalogs) = &mut self.catalogs else { return };
             match status {
-                Some(status) if !status.conflicts.is_empty() || status.invalid.is_some() => {
+                Some(status) if status.invalid.is_some() => {
                     let since = *catalogs.problem_since.entry(index).or_insert(self.now);
                     if self.now.since(since) >= OPERATOR_REACTION_DELAY
-                        && (troubled.is_none() || status.invalid.is_some())
+                        && (troubled.is_none() || has_invalid_edits)
                     {
                         // An invalid catalog comes first, because it accepts no file either.
-                        troubled = Some((index, status));
+                        troubled = Some(index);
                     }
                 }
                 _ => drop(catalogs.problem_since.remove(&index)),
             }
         }
-        let Some((index, status)) = troubled else { return };
+        let Some(index) = troubled else { return };
         if let Some(catalogs) = &mut self.catalogs {
             // A repair takes a while to show.
             catalogs.problem_since.clear();
         }
-        if status.invalid.is_some() {
+        let Some(node) = &self.hosts[index].node else { return };
+        if node.parts.replica.config_error().is_some() {
             return self.repair_catalog(index);
         }
-        crate::sim::reached!("catalog: config files with the same version differ");
+        crate::sim::reached!("catalog: the file of a start was refused");
+        let highest = node.catalog().map_or(0, |catalog| catalog.highest_version());
         let Some(catalogs) = &self.catalogs else { return };
-        let version = catalogs.version.max(status.version) + 1;
+        let version = catalogs.version.max(highest) + 1;
         let written = WrittenConfig { version, ..catalogs.shelves[index].written.clone() };
         self.reload(index, written);
     }

@@ -88,8 +88,7 @@ impl Document {
             json!({SYSTEM: system, "ip": {"config": {"interface": "eth0"}, "data": addresses}});
 
         let servers = Map::from_iter(servers);
-        let mut file =
-            json!({"edition": 2028, "id": name_of(machine), "servers": servers, "cluster": cluster});
+        let mut file = json!({"id": name_of(machine), "servers": servers, "cluster": cluster});
         if is_pair {
             file["quorum"] = 1.into();
         }

@@ -1,4 +1,4 @@
-//! An admin edits config files of edition 2028, rolls them out, types commands and restores
+//! An admin edits config files, rolls them out, types commands and restores
 //! backups, with crashes and cuts in between. Whenever the cluster is at rest, all servers must run
 //! what was asked for.
 //!

@@ -185,7 +185,7 @@ impl ServicesRun {
             (name_of(at), json!({"ip": address_of(at).ip(), "systems": systems}))
         };
         let servers: Map<_, _> = (0..servers).map(server).collect();
-        json!({"edition": 2028, "servers": servers, "cluster": {"system": {edits::SYSTEM: services}}})
+        json!({"servers": servers, "cluster": {"system": {edits::SYSTEM: services}}})
     }
 
     /// Prefers the machines that hold something.

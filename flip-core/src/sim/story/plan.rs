@@ -108,7 +108,7 @@ impl Plan {
         self.items.iter().any(|item| item.kind == kind)
     }
 
-    /// Returns the config file without `id`. It has the defaults of the newest edition, but for the
+    /// Returns the config file without `id`. It has the defaults, but for the
     /// intervals that the manual's examples set.
     pub(super) fn file(&self) -> Value {
         let mut systems = Map::new();
@@ -128,7 +128,7 @@ impl Plan {
             servers.insert(name_of(at), json!({"ip": address_of(at).ip(), "systems": own}));
         }
 
-        let mut file = json!({"edition": 2028, "servers": servers, "cluster": {"system": systems}});
+        let mut file = json!({"servers": servers, "cluster": {"system": systems}});
         if self.is_pair() {
             file["quorum"] = 1.into();
         }

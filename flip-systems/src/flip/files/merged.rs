@@ -143,7 +143,7 @@ impl ConfigFiles {
         let keyless = LocalSettings::alone(&self.server_id()?, ClusterKey([0; 32]));
         let (file, local) = keyless.read_for_merge(&self.source(""))?;
         let stored = stored_catalog(server_dir, &local).filter(|stored| !stored.file().is_empty())?;
-        local.merges_file().then_some((file, local, stored))
+        Some((file, local, stored))
     }
 
     fn load_merged(

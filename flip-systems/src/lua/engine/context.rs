@@ -47,6 +47,8 @@ pub(in crate::lua) struct EngineContext {
     pub(in crate::lua) host: Arc<dyn Host>,
     pub(in crate::lua) log: Arc<dyn Log>,
     pub(in crate::lua) limits: ScriptLimits,
+    /// The questions that have been answered with true, each by its script and its function.
+    affirmed: Mutex<BTreeSet<(String, &'static str)>>,
     /// The id of this server.
     pub(in crate::lua) node: String,
     pub(in crate::lua) measure_cpu: bool,
@@ -77,9 +79,18 @@ pub(in crate::lua) struct EngineContext {
 }
 
 impl EngineContext {
+    pub(in crate::lua) fn has_affirmed(&self, call: &ScriptCall) -> bool {
+        lock(&self.affirmed).contains(&(call.script.name.clone(), call.hook.name()))
+    }
+
+    pub(in crate::lua) fn note_affirmed(&self, call: &ScriptCall) {
+        lock(&self.affirmed).insert((call.script.name.clone(), call.hook.name()));
+    }
+
     pub(in crate::lua) fn new(setup: &EngineSetup) -> mlua::Result<Self> {
         Ok(Self {
             host: Arc::clone(&setup.host),
+            affirmed: Mutex::default(),
             log: Arc::clone(&setup.log),
             limits: setup.limits,
             node: setup.node.clone(),

@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 
 use super::LuaSystem;
 use crate::lua::call::EntryPoint;
+use crate::lua::call::NO_ANSWER;
 use crate::lua::engine::{Engine, ScriptCall, ScriptHook, ScriptOutcome};
 use crate::system::{Context, ObserveFuture, PresenceFuture, Reporter};
 
@@ -139,7 +140,11 @@ async fn observe_address(
     }
 
     let item = call.item.clone();
-    let attempt = engine.call_once(call, entry).await;
+    let may_be_silent = matches!(entry, EntryPoint::SilentHook);
+    let mut attempt = engine.call_once(call, entry).await;
+    if may_be_silent && attempt.report.result == Ok(ScriptOutcome::Absent) {
+        attempt.report.result = Err(NO_ANSWER.to_owned());
+    }
     match attempt.report.result {
         // `Absent` does not refer to the item. It is the success of a call to an optional function
         // that the script does not have.

@@ -7,8 +7,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use flip_core::config::reference::ConfigSection;
-use flip_core::config::{self, ConfigOverrides, ConfigSource, EDITION, Profile};
-use flip_core::internal::{EDITIONS, sections_of};
+use flip_core::config::reference::sections;
+use flip_core::config::{self, ConfigOverrides, ConfigSource, Profile};
 
 use super::links::{anchors_of, dead_links, links, pages_in, without_links};
 use super::{ROOT, entries};
@@ -39,10 +39,6 @@ fn assert_current(file: &str, expected: &str) {
     assert!(found == expected, "{file}:{line} is stale; write it with `{WRITE}=1 scripts/test -- docs::`");
 }
 
-fn sections() -> Vec<ConfigSection> {
-    sections_of(Some(EDITION))
-}
-
 #[test]
 fn the_configuration_is_as_the_code_has_it() {
     let (expected, names) = made_anew(&read(CONFIGURATION));
@@ -50,13 +46,6 @@ fn the_configuration_is_as_the_code_has_it() {
     assert_eq!(names.iter().map(String::as_str).collect::<BTreeSet<_>>(), all, "parts of {CONFIGURATION}");
     assert_eq!(names.len(), all.len(), "{CONFIGURATION} has a part twice");
     assert_current(CONFIGURATION, &expected);
-}
-
-#[test]
-fn the_older_defaults_are_as_the_code_has_them() {
-    let (expected, names) = made_anew(&read("docs/older.md"));
-    assert_eq!(names, ["editions"]);
-    assert_current("docs/older.md", &expected);
 }
 
 /// A link cannot lead from rustdoc to the manual, so flip-core has a copy without links.
@@ -113,9 +102,6 @@ fn made(name: &str) -> String {
     if name == "profiles" {
         return profiles();
     }
-    if name == "editions" {
-        return editions();
-    }
     let place = sections().into_iter().find(|place| place.name == name);
     table(&place.unwrap_or_else(|| panic!("the reference has no {name}")))
 }
@@ -135,33 +121,6 @@ fn table(place: &ConfigSection) -> String {
             format!("{}<br>`{}`", key.text, key.example),
         ];
         writeln!(table, "| {} |", cells.map(|cell| cell.replace('|', "\\|")).join(" | ")).expect("a string");
-    }
-    table
-}
-
-/// Returns the table of the defaults that differ between the editions.
-fn editions() -> String {
-    let defaults = EDITIONS.map(|edition| {
-        let keys = sections_of(edition).into_iter().flat_map(|section| section.keys);
-        keys.map(|key| key.default.to_string()).collect::<Vec<_>>()
-    });
-    let heads =
-        EDITIONS.map(|edition| edition.map_or("without `edition`".to_owned(), |year| year.to_string()));
-    let mut table =
-        format!("| default of | {} |\n| --- |{}\n", heads.join(" | "), " --- |".repeat(heads.len()));
-
-    let sections = sections();
-    let keys = sections.iter().flat_map(|section| section.keys.iter().map(move |key| (section, key)));
-    for (at, (section, key)) in keys.enumerate() {
-        let row = defaults.each_ref().map(|defaults| defaults[at].as_str());
-        if row.iter().all(|default| *default == row[0]) {
-            continue;
-        }
-
-        let changes = row.windows(2).map(|pair| if pair[0] == pair[1] { "the same" } else { pair[1] });
-        let cells: Vec<_> = [row[0]].into_iter().chain(changes).collect();
-        let owner = if section.name.starts_with("checks") { " of a check" } else { "" };
-        writeln!(table, "| `{}`{owner} | {} |", key.name, cells.join(" | ")).expect("a string");
     }
     table
 }

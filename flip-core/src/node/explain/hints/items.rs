@@ -212,8 +212,7 @@ impl Observer<'_> {
             hint = hint.run(intent, Command::Undrain { server: id.to_owned() });
         }
         if !cx.config.rules.drained_as_last_resort {
-            hint = hint
-                .act(r#"to let drained servers step in, set "edition": 2028 or `drained_as_last_resort`"#);
+            hint = hint.act(r#"to let drained servers step in, set "drained_as_last_resort": true"#);
         }
         hint
     }
@@ -249,7 +248,7 @@ impl Observer<'_> {
 
         let name = &self.base.cx.config.item_at(at).name;
         let problem = format!("{name} was released because its checks fail on all servers");
-        let act = r#"if a server should keep it in that case, set "when_all_fail": "keep", the default of "edition": 2028"#;
+        let act = r#"if a server should keep it in that case, set "when_all_fail": "keep""#;
         Some(OperatorHint::new(problem).act(act))
     }
 

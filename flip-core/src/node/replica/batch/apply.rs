@@ -6,13 +6,8 @@
 //! transaction, so they are recorded in `staged`.
 
 use super::StagedFile;
-use crate::catalog::{
-    self, Catalog, CatalogTransaction, Edit, LamportStamp, LocalSettings, ReplaceWarning, ResolvedScript,
-    VoterSnapshot,
-};
+use crate::catalog::{self, Catalog, CatalogTransaction, Edit, LamportStamp, ResolvedScript};
 use crate::config::ItemMode;
-use crate::node::items::host::host_items::abbreviated_list;
-use crate::node::replica::admit::MAX_WARNINGS;
 use crate::node::replica::edits::read_file;
 use crate::node::replica::requester::Requester;
 use crate::node::replica::{EditRequest, NamedStay, Replica, RequestedChange};
@@ -70,12 +65,12 @@ impl Replica {
             RequestedChange::MergeFile(merge) => {
                 self.apply_merge(merge, request.options.mode, changes, staged)
             }
-            RequestedChange::ReplaceFile(text, scripts) => {
-                let description = self.replace_file(text, scripts, changes, staged)?;
-                // The caller of a dry run compares the files itself, which is too slow for the loop.
-                let restart_note =
-                    || staged.local.as_ref().map(LocalSettings::restart_note).unwrap_or_default();
-                Ok(if request.is_dry_run() { restart_note() } else { description })
+            RequestedChange::LocalFile(text, scripts) => {
+                self.stage_local_file(text, scripts, request.is_dry_run(), staged)
+            }
+            RequestedChange::Migration => {
+                let stamp = self.next_stamp(changes);
+                changes.migrate(&mut self.catalog, &self.local, stamp).map(|()| String::new())
             }
         }
     }
@@ -113,92 +108,27 @@ impl Replica {
         Ok(())
     }
 
-    /// Applies a config file with `"reload": "replace"`. Some edits outlast the previous file, so
-    /// they are adapted to the new one: a server without a vote still has none, and references to
-    /// entries that no longer exist are removed.
-    fn replace_file(
-        &mut self,
+    /// Applies the file of a server that joins. Returns a description for the operator.
+    fn stage_local_file(
+        &self,
         text: &str,
         scripts: &[ResolvedScript],
-        changes: &mut CatalogTransaction,
+        is_dry_run: bool,
         staged: &mut StagedFile,
     ) -> Result<String, String> {
-        let snapshot = VoterSnapshot::of(&self.catalog);
-        let merged = self.catalog.merged_entries();
-        let description = self.stage_file(text, scripts, staged)?;
-
-        let stamp = self.next_stamp(changes);
-        changes.expire_merged_entries(&mut self.catalog, merged, stamp);
-        changes.preserve_voters(&mut self.catalog, &snapshot, stamp);
-
-        let start = changes.len();
-        let cleaned = changes.remove_dangling_references(&mut self.catalog, snapshot.servers(), start, stamp);
-        if cleaned.is_empty() {
-            return Ok(description);
-        }
-        let named: Vec<_> = cleaned.iter().map(ToString::to_string).collect();
-        let list = abbreviated_list(&named, MAX_WARNINGS);
-        Ok(format!("{description}; removed dangling references from {list}"))
-    }
-
-    /// Applies this server's config file: its settings for the cluster, and those for this server.
-    /// Returns a description for the operator.
-    fn stage_file(
-        &mut self,
-        text: &str,
-        scripts: &[ResolvedScript],
-        staged: &mut StagedFile,
-    ) -> Result<String, String> {
-        let local = staged.local.as_ref().unwrap_or(&self.local).clone().with_scripts(scripts.to_vec());
-        let (file, new_local) = read_file(&local, text, scripts)?;
-
-        let current = self.catalog.file();
-        let (version, before) = (file.version, current.version);
-        // A file is *empty* if it has only local settings. Any other file must not have a lower
-        // version than the cluster's.
-        if !file.is_empty() && file.rank() < current.rank() {
-            let older = format!("the file has version {version}, but the cluster runs version {before}");
-            if local.resolved_scripts() == self.local.resolved_scripts() {
-                return Err(format!("nothing was changed: {older}; increase `version` in the config file"));
-            }
-            // The scripts on this server's disk have changed. The cluster's config may need one of
-            // them, so they are adopted although the file is not.
-            staged.local = Some(local);
-            return Ok(format!("the config file is ignored: {older}"));
-        }
-
-        let restart_note = new_local.restart_note();
+        let (_, local) = read_file(staged.local.as_ref().unwrap_or(&self.local), text, scripts)?;
+        let restart_note = local.restart_note();
         // The settings with which a file would bootstrap a cluster do not apply to a running one.
         // If they differ from the cluster's, the operator is told so.
-        let mismatch = new_local.bootstrap().and_then(|settings| settings.mismatch(current));
-        staged.local = Some(new_local);
-        if let Some(mismatch) = mismatch {
-            return Ok(format!("{mismatch}{restart_note}"));
-        }
-        if file.is_empty() {
-            return Ok(format!("config file applied; it contains only local settings{restart_note}"));
-        }
-        if file.hash == current.hash && file.text == current.text {
-            return Ok(format!(
-                "the local config file is identical to the cluster's config file{restart_note}"
-            ));
-        }
+        let mismatch = local.bootstrap().and_then(|settings| settings.mismatch(self.catalog.file()));
+        staged.local = Some(local);
 
-        let mut description = if version > before {
-            format!("version {version} of the config file now applies to the whole cluster{restart_note}")
-        } else {
-            format!(
-                "the config file applies to this server only, because its version is still {version}; \
-                 increase `version` to apply the file to all servers{restart_note}"
-            )
+        let description = match mismatch {
+            _ if is_dry_run => "would not change the cluster: the file has only local settings",
+            Some(ref mismatch) => mismatch,
+            None => "config file applied; it contains only local settings",
         };
-        for warning in ReplaceWarning::about_commands(&file, &self.catalog) {
-            description += &format!("; warning: {}", warning.message);
-        }
-
-        self.catalog.set_file_tentatively(file.clone());
-        staged.file = Some(file);
-        Ok(description)
+        Ok(format!("{description}{restart_note}"))
     }
 }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::{MergeRequest, SLOW_VOTER_TIMEOUT};
 use crate::base::limits;
 use crate::catalog::{FileLayer, FileRefusal, LocalSettings, MergeScope, ResolvedScript};
-use crate::config::ReloadMode;
+use crate::config;
 use crate::interface::{ChangeOptions, CommandFailure};
 use crate::io::Command;
 use crate::node::items::base::LowerLayers;
@@ -33,12 +33,8 @@ impl ReplicaManager {
         };
 
         let parsed = options.parsed_file.take().map(Arc::unwrap_or_clone);
-        let merges = parsed
-            .as_ref()
-            .map_or_else(|| ReloadMode::of_text(text) == ReloadMode::Merge, |(_, local)| local.merges);
-        if !merges {
-            // The option `--replace` is only for files that are merged. This file replaces the
-            // config by having a higher `version`.
+        let joins = parsed.as_ref().map_or_else(|| config::is_join_config(text), |(_, local)| local.joins);
+        if joins {
             if scope == MergeScope::Everything {
                 let why = format!("nothing was changed: {}", FileRefusal::NotMerged);
                 return self.answer_edit(base, requester, Err(why.into()));

@@ -31,18 +31,6 @@ use crate::node::replica::{EditRequest, Replica, ReplicaManager, RequestedChange
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 impl ReplicaManager {
-    /// Schedules the merge of the file with which this server has started. If that file has
-    /// `"reload": "replace"`, forgets the file that an earlier run has loaded instead.
-    pub(crate) fn start_file_merge(&mut self, base: &mut LowerLayers) {
-        let replica = &mut self.replica;
-        if replica.local.merges {
-            self.schedule_catalog_timer(base);
-        } else {
-            replica.forget_loaded();
-            replica.save_loaded(&mut base.cx);
-        }
-    }
-
     /// Takes the next step of the merge. `poll_file_merges` keeps calling this while a step is due,
     /// so an early return only postpones the merge.
     ///

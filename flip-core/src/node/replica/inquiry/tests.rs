@@ -16,7 +16,7 @@ fn file(id: &str, interface: &str, isolated: &str) -> String {
     let holder = |at| json!({"ip": host_ip(at), "systems": ["ip"]});
     let ip = json!({"config": {"interface": interface}, "isolated": isolated, "data": [ADDRESS]});
     let servers = json!({"a": holder(0), "b": holder(1), "c": {"ip": host_ip(VOTER)}});
-    json!({"edition": 2028, "id": id, "servers": servers, "cluster": {"system": {"ip": ip}}}).to_string()
+    json!({"id": id, "servers": servers, "cluster": {"system": {"ip": ip}}}).to_string()
 }
 
 /// Returns a cluster in which a holds the address, and the `lacking` hosts have no `ens3`.
@@ -172,7 +172,7 @@ fn a_silent_server_blocks_nothing_and_proves_nothing() {
     assert!(why.contains("(a: no interface ens3; b: no answer)"), "{why}");
 
     let effect = cluster.change(VOTER, reload("eth1"), mode(ChangeMode::DryRun)).unwrap();
-    assert!(effect.ends_with("; could not ask b (down, too slow, or an older release)"), "{effect}");
+    assert!(effect.ends_with("; could not ask b (down or too slow)"), "{effect}");
     cluster.change(VOTER, set_interface("eth1"), verified()).unwrap();
 }
 

@@ -158,7 +158,7 @@ impl Replica {
             Some(_) => self.local.joins.then_some(Absence::JoinLost),
             None => {
                 let is_blank = self.catalog.is_empty() && self.catalog.loaded_file().is_none();
-                (self.local.merges && is_blank).then_some(Absence::OnlyInOwnFile)
+                (self.local.lists_servers && is_blank).then_some(Absence::OnlyInOwnFile)
             }
         }
     }

@@ -11,8 +11,7 @@ fn file(items: &[&str], log_level: &str) -> String {
     let servers = json!({"a": {"ip": host_ip(0), "systems": ["jobs"]}});
     let jobs = json!({"alive": "memory_up", "down": "memory_down", "data": items});
     let cluster = json!({"system": {"jobs": jobs}});
-    json!({"edition": 2028, "id": "a", "log_level": log_level, "servers": servers, "cluster": cluster})
-        .to_string()
+    json!({"id": "a", "log_level": log_level, "servers": servers, "cluster": cluster}).to_string()
 }
 
 /// A config that was composed from scratch shares nothing with the one before.

@@ -36,8 +36,8 @@ if [ "$1" -gt 1 ]; then set -- configure upgrade; else set -- configure; fi
 # The other servers take what this one holds.
 if [ "$1" -eq 0 ] && [ -d /run/systemd/system ]; then
     systemctl disable --quiet --now flip.service || true
-    systemctl disable --quiet flip-run@.service flip-host@.service flip-watchdog.socket || true
-    systemctl stop 'flip-run@*' 'flip-host@*' flip-watchdog.socket || true
+    systemctl disable --quiet flip-host@.service flip-watchdog.socket || true
+    systemctl stop 'flip-host@*' flip-watchdog.socket || true
 fi
 
 %postun

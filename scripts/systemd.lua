@@ -1,10 +1,3 @@
--- Runs units of systemd on the holder of an item (docs/services-details.md).
---
--- item: the name of a unit. Settings: `unit` if its name is another, or a `group` of several; `ip`, `interface`.
-
-local resource_group = require("@flip/resource_group")
-
-local script: Script = resource_group.script({ "unit" }, function(name: string, config: Settings): Settings
-  return { unit = config.unit or name }
-end)
+-- Another name of the handler of `services` (docs/services.md), which stored configs have.
+local script: Script = require("@flip/services_up")
 return script

@@ -23,8 +23,8 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
 use cli::{Cli, CliCommand, HookCommand, help, man};
 use commands::{
-    check, dc, demo, drain, edit, evict, executor, export, freeze, hook, init, inspect, key, move_item,
-    operate, release, run, simulate, status, top, trial,
+    check, dc, demo, drain, edit, executor, export, freeze, hook, init, inspect, key, move_item, operate,
+    release, run, simulate, status, top, trial,
 };
 use shared::outcome::{Failure, Outcome};
 
@@ -68,7 +68,6 @@ fn dispatch(cli: Cli) -> Outcome {
         Some(CliCommand::Plan(args)) => inspect::plan(&args),
         Some(CliCommand::Metrics(args)) => inspect::metrics(&args),
         Some(CliCommand::Top(args)) => top::run(args),
-        Some(CliCommand::Evict(args)) => evict::run(&args),
         Some(CliCommand::Item(cli::ItemCommand::Edit(edit))) => edit::item(edit),
         Some(CliCommand::Item(cli::ItemCommand::Operate(operation))) => operate::item(operation),
         Some(CliCommand::Server(command)) => edit::server(command),

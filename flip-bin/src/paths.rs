@@ -220,8 +220,7 @@ fn find_admin_socket(args: &StateArgs, dir: &Path, id: Option<&str>) -> anyhow::
 fn live_read_only_sockets(dir: &Path, id: Option<&str>) -> anyhow::Result<Vec<PathBuf>> {
     let mut sockets: Vec<PathBuf> = match std::fs::read_dir(dir.join(READ_ONLY_SOCKET_DIR)) {
         Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
-        // Root's daemon may be an older release without a read-only socket, or the directory
-        // may be inaccessible.
+        // The directory of root's daemon may be inaccessible.
         Err(_) if dir == Path::new(ROOT_STATE_DIR) && dir.exists() => {
             bail!("{}", not_allowed_message(dir))
         }

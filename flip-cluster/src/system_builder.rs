@@ -127,8 +127,7 @@ impl<T: Item> SystemBuilder<T> {
     /// [`observe`](Self::observe) `old`. When its last member has left, all items of this system
     /// start at once. A rollback switches back in the same way.
     ///
-    /// Only the first declaration of a system can set this. Upgrade all members to flip 0.1.2
-    /// before.
+    /// Only the first declaration of a system can set this.
     pub fn replaces(mut self, old: &str) -> Self {
         self.replaces = Some(old.to_owned());
         self

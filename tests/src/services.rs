@@ -14,9 +14,8 @@ use crate::machine::{Disk, Machine};
 use crate::postgres;
 
 /// The files in `examples/systemd`.
-pub const UNITS: [&str; 6] = [
+pub const UNITS: [&str; 5] = [
     "flip.service",
-    "flip-run@.service",
     "flip-host@.service",
     "flip-host@.socket",
     "flip-watchdog.service",

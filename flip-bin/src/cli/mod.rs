@@ -187,13 +187,6 @@ pub enum CliCommand {
     ///
     /// `?` lists the keys. Exit code: 0 quit with q, 1 no terminal, 2 no daemon.
     Top(ClientArgs),
-    /// Drains a server that is faulty or permanently lost, and reports where its items go.
-    ///
-    /// This works while the server is down, too. Only a quorum can declare a server down; this
-    /// command cannot. Exit code: 0 done, 1 refused, 2 no daemon, 3 done, but it is unknown whether
-    /// the server is alive.
-    #[command(hide = true)]
-    Evict(EvictArgs),
     /// Moves all items off a server, for instance before maintenance.
     ///
     /// The server keeps its vote, and gets no items until `flip undrain`, unless
@@ -533,14 +526,6 @@ pub struct PlanArgs {
     pub inspect: InspectArgs,
 }
 
-#[derive(Debug, Args)]
-pub struct EvictArgs {
-    /// The server's id.
-    pub server: String,
-    #[command(flatten)]
-    pub daemon: ClientArgs,
-}
-
 #[derive(Debug, Subcommand)]
 pub enum DcCommand {
     /// Adds a site to the federation. If any site cannot participate, nothing changes.
@@ -678,9 +663,8 @@ pub struct RunArgs {
     pub id: Option<String>,
     #[command(flatten)]
     pub state: StateArgs,
-    /// The command and its arguments. Without one, `flip run` runs the commands under the item's
-    /// `first` key before its address is added.
-    #[arg(last = true, value_name = "COMMAND")]
+    /// The command and its arguments.
+    #[arg(last = true, required = true, value_name = "COMMAND")]
     pub command: Vec<OsString>,
 }
 
@@ -710,9 +694,6 @@ pub struct TrialArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum KeyCommand {
-    /// The same as `flip keygen`.
-    #[command(hide = true)]
-    New(KeygenArgs),
     /// Adds a key. All servers accept the key, but do not yet encrypt with it.
     ///
     /// `flip key add generate > FILE` makes a new key and writes it to FILE, for `key_file` in the

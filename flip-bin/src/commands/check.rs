@@ -4,8 +4,8 @@
 //! 2. `names` resolves the host names.
 //! 3. [`host`] finds the problems that depend on this host. This is skipped if this host is not one
 //!    of the servers (`elsewhere`).
-//! 4. `reload` asks the daemon what a reload would do with the file.
-//! 5. A summary is printed or, with `--downgrade-to`, the result of `downgrade`.
+//! 4. `upgrade` names the steps that this release needs.
+//! 5. `reload` asks the daemon what a reload would do with the file, and a summary is printed.
 //!
 //! Despite its name, `bundle.warnings` collects all problems, errors included.
 
@@ -13,6 +13,7 @@ mod host;
 mod names;
 mod reload;
 mod units;
+mod upgrade;
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -46,12 +47,15 @@ pub fn run(args: &CheckArgs) -> Outcome {
     };
 
     let problems = config.running().warnings.clone();
+    config::print_problems(&problems);
+    let steps = upgrade::missing_steps(&config, &args.state);
+    if !steps.is_empty() {
+        return exit_with(2, &steps.join("\n"));
+    }
     if problems.iter().any(|problem| problem.severity == Severity::Error) {
-        config::print_problems(&problems);
         return Ok(ExitCode::from(2));
     }
 
-    config::print_problems(&problems);
     let effect = match reload::effect(&config.file, config.stored.as_ref(), &args.state) {
         Ok(effect) => effect,
         Err(refusal) => return exit_with(2, &refusal),

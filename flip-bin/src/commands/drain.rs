@@ -89,12 +89,8 @@ pub fn undrain(args: ServerArgs) -> Outcome {
 /// Returns why a server should not stop now; none if no item would be missing then.
 fn objection_to_stop(client: &ApiClient, server: &str) -> Result<Option<String>, ClientError> {
     let request = json!({ "what_if": [WhatIf::Stop(server.to_owned())] });
-    match client.send::<Plan>(Method::POST, "/v1/plan", Some(&request), REQUEST_TIMEOUT) {
-        Ok(plan) => Ok(plan.against.into_iter().next()),
-        // The daemon is of an older release, which does not support this query.
-        Err(ClientError::Refused(detail)) if detail.code == "invalid" => Ok(None),
-        Err(error) => Err(error),
-    }
+    let plan: Plan = client.send(Method::POST, "/v1/plan", Some(&request), REQUEST_TIMEOUT)?;
+    Ok(plan.against.into_iter().next())
 }
 
 /// Returns how long the services that a server had in the status `before` took to stop. Each
@@ -107,7 +103,7 @@ fn describe_stops(client: &ApiClient, server: &str, before: &Status) -> Vec<Stri
         return Vec::new();
     }
 
-    // An older daemon does not answer, and the drain has succeeded anyway.
+    // Without an answer, the drain has succeeded anyway.
     let StopsResponse { mut stops } =
         client.get(&format!("/v1/stops/{}", percent_encode(server))).unwrap_or_default();
     names.iter().filter_map(|name| stops.remove(name)).collect()

@@ -298,13 +298,10 @@ pub fn submit_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) -> Outc
 
 /// Sends edits, which take effect together or not at all, and prints which servers have saved them.
 pub(super) fn send_edits(client: &ApiClient, args: &EditArgs, edits: &[Edit]) -> Result<(), ClientError> {
-    let mut body = json!({ "edits": edits, "local": args.local, "force": args.force });
-    // A daemon of an older release refuses a key that it does not know.
-    for (key, is_set) in [("without_seeds", args.without_seeds), ("allow_unserved", args.allow_unserved)] {
-        if is_set {
-            body[key] = true.into();
-        }
-    }
+    let body = json!({
+        "edits": edits, "local": args.local, "force": args.force,
+        "without_seeds": args.without_seeds, "allow_unserved": args.allow_unserved,
+    });
 
     let began = Instant::now();
     let response = post_edits(client, body, args.timeout)?;

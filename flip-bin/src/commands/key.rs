@@ -22,7 +22,6 @@ use crate::shared::outcome::Outcome;
 
 pub fn run(command: KeyCommand) -> Outcome {
     match command {
-        KeyCommand::New(args) => generate(&args),
         KeyCommand::Add(args) => add(args),
         KeyCommand::List(args) => list(&args),
         KeyCommand::Use(KeyIdArgs { key, force, daemon }) => {

@@ -5,7 +5,6 @@ pub(crate) mod dc;
 pub(crate) mod demo;
 pub(crate) mod drain;
 pub(crate) mod edit;
-pub(crate) mod evict;
 pub(crate) mod executor;
 pub(crate) mod export;
 mod first_results;

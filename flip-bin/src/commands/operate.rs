@@ -44,8 +44,6 @@ fn send_item_command(args: ItemArgs, action: &str) -> Outcome {
 }
 
 pub fn reload(args: &ReloadArgs) -> Outcome {
-    // A daemon of an older release refuses a flag that it does not know, so only those that are set
-    // are sent.
     let flags = [
         ("replace", args.replace),
         ("force", args.force.force),

@@ -7,7 +7,7 @@
 //! A shell script writes the drop-ins, because a daemon with a `user` can do that only outside
 //! the sandbox. They outlast the daemon, since a host without flip is no holder.
 //!
-//! Anybody may delete them, as the package of 0.1.4 does when it is upgraded. So the daemon looks at
+//! Anybody may delete them. So the daemon looks at
 //! the files before each start of a service, after each change of the config, and periodically.
 
 use std::collections::BTreeSet;

@@ -124,11 +124,7 @@ impl ItemCommands {
 
         let items = status.items.iter().filter(|item| systems.contains(&item.system));
         let servers = items.flat_map(|item| &item.holders).map(|holder| &holder.server);
-        // A server of an older release would let the request time out.
-        let is_current =
-            |id: &str| status.members.iter().any(|member| member.id == id && !member.older_release);
-        let servers: BTreeSet<_> =
-            servers.filter(|id| is_up(&status, id) && is_current(id)).cloned().collect();
+        let servers: BTreeSet<_> = servers.filter(|id| is_up(&status, id)).cloned().collect();
 
         for (server, result) in self.ask_all::<Vec<_>>(servers, &ItemRequest::Resources {}).await {
             match result {

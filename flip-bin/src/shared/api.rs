@@ -178,12 +178,6 @@ pub struct RunQuery {
     pub until_ns: Option<u64>,
     /// The fencing token with which the command runs.
     pub token: Option<u64>,
-    /// True if it runs the prerequisites of an address (`first`).
-    #[serde(default)]
-    pub first: bool,
-    /// True if the prerequisites have completed.
-    #[serde(default)]
-    pub ready: bool,
 }
 
 /// The data of the events `here` and `leaving`.

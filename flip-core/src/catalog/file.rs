@@ -139,7 +139,9 @@ impl FileLayer {
     }
 
     /// Returns the value of a key in the file.
-    pub(crate) fn value(&self, key: &CatalogKey) -> Option<Arc<str>> {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn value(&self, key: &CatalogKey) -> Option<Arc<str>> {
         self.parts.by_key.get(key).cloned()
     }
 

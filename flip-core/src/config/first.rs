@@ -1,17 +1,11 @@
-//! The key `first` of a floating IP: shell commands that run on a server before it adds the
-//! address, each with an optional command that undoes it after the address is removed.
+//! The key `first` of an address, which 0.1.5 ran as shell commands before it added the address.
+//! Stored configs have it, so it is still read, and counts in the digest. Such an item is not served.
 //!
-//! ```text
-//! "first": [{"start": "mount /srv/db", "stop": "umount /srv/db"}, {"start": "systemctl start db", …}]
-//! ```
-//!
-//! The key affects two others. `isolated` defaults to `drop`. And `lease` must then leave time for
-//! the `stop` commands. `rows.rs` explains the syntax of `settings!`.
+//! `rows.rs` explains the syntax of `settings!`.
 
 use std::sync::Arc;
 
 use jsonc_parser::ast::Value;
-use serde::{Deserialize, Serialize};
 
 use super::forms::{Custom, Optional, Program};
 use super::parsed::ParsedConfig;
@@ -28,14 +22,13 @@ const COMMAND: Program<Custom<&str, String>> = Program(Custom(
 
 settings! {
     /// An entry of `first`: two commands for a shell.
-    #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct StartStopCommands {
         /// Runs before the address is added. flip waits until it exits.
         start: String = "start", COMMAND, r#"["/bin/mount", "/srv/db"]"#,
             required "the command to run before the address is added",
             help r#"for example: {"start": "mount /srv/db", "stop": "umount /srv/db"}"#;
         /// Undoes it after the address is removed.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
         stop: Option<String> = "stop", Optional(COMMAND), r#""umount /srv/db""#;
     }
 }
@@ -88,36 +81,6 @@ pub(super) fn apply_default_isolation(parsed: &mut ParsedConfig) {
                 // Later messages about `drop` need a location in the file, and point at `first`.
                 item.given_keys.add_implied("isolated", first.at.clone());
             }
-        }
-    }
-}
-
-/// Reports a lease that leaves the commands no time to stop.
-pub(super) fn check_lease(parsed: &ParsedConfig, problems: &mut Problems) {
-    let Some(lease) = &parsed.timings.lease else { return };
-    let needs_time = parsed
-        .items()
-        .any(|item| item.ip_keys.first.is_some() && item.policy.isolated == IsolationPolicy::Drop);
-    let millis = lease.value.as_millis();
-    if needs_time && millis < u128::from(bounds::MIN_HOOK_LEASE_MS) {
-        let message = format!("a lease of {millis} ms is too short to run the `stop` commands in `first`");
-        let help = format!("set `lease` to at least {}, or use the default", bounds::MIN_HOOK_LEASE_MS);
-        problems.error(&lease.at, message, help);
-    }
-}
-
-/// Warns of an item whose commands run on two servers in a partition. A system's `isolated` may
-/// have been written before the item got `first`, as `flip init` does it.
-pub(super) fn warn_without_lease(parsed: &ParsedConfig, problems: &mut Problems) {
-    let sharded = parsed.cluster.systems.iter().filter(|system| system.kind == SystemKind::Shard);
-    for item in sharded.flat_map(|system| &system.items) {
-        if let Some(first) = &item.ip_keys.first
-            && item.policy.isolated != IsolationPolicy::Drop
-        {
-            let message =
-                "without \"isolated\": \"drop\", a partition runs the commands in `first` on two servers";
-            let help = "if they start a service or mount a disk, set \"isolated\": \"drop\" on this item";
-            problems.warning(&first.at, message, help);
         }
     }
 }

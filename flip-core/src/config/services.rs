@@ -10,7 +10,7 @@ use super::ip::item::{self as ip_item, UnknownKeys};
 use super::parsed::{ParsedConfig, ParsedItem, ParsedSystem};
 use super::problem::Problems;
 use super::raw::JsonNode;
-use super::scripts::{GETS_ADDRESSES, NamedScript, has_function};
+use super::scripts::{NamedScript, RUNS_GROUPS, has_function};
 use super::{Config, Failback, HookContext, Item, System, SystemKind, handlers, reference};
 use crate::base::hash::{HashContext, finalize_u64};
 use crate::base::id::ItemRef;
@@ -71,8 +71,8 @@ pub(super) fn apply(
     problems: &mut Problems,
 ) {
     for system in &mut parsed.cluster.systems {
-        // A released config may have a script of its own under the same name.
-        system.is_services = has_function(&handlers::alive_name(system), GETS_ADDRESSES, scripts);
+        // A config may have a script of its own under the same name.
+        system.is_services = has_function(&handlers::alive_name(system), RUNS_GROUPS, scripts);
         if !system.is_services {
             continue;
         }
@@ -83,7 +83,7 @@ pub(super) fn apply(
             .filter(|_| system.hooks.context == Some(HookContext::Daemon))
         {
             let message = "the agents and commands of services always run outside the sandbox";
-            problems.error(at, message, "remove this key");
+            problems.warning(at, message, "remove this key");
         }
         if system.kind == SystemKind::Shard {
             apply_defaults(system);
@@ -175,7 +175,7 @@ impl System {
     #[doc(hidden)]
     #[must_use]
     pub fn has_addresses(&self) -> bool {
-        self.alive == super::IP_UP || self.hooks.gets_addresses
+        self.alive == super::IP_UP || self.hooks.runs_groups
     }
 
     /// Returns the resources of an item with these settings, as far as a change of them needs a
@@ -202,7 +202,7 @@ impl System {
         for resource in &mut resources {
             resource.retain(|key, _| !PASSIVE_KEYS.contains(&key.as_str()));
             let is_address = ResourceKind::of_resource(resource) == Some(ResourceKind::Address);
-            if is_address && self.hooks.gets_addresses {
+            if is_address && self.hooks.runs_groups {
                 *resource = Map::from_iter([("ip".to_owned(), Value::Null)]);
             } else if is_address {
                 resource.extend(interface.clone().map(|name| ("interface".to_owned(), name)));
@@ -216,15 +216,17 @@ impl System {
     pub(super) fn is_key_of_flip(&self, key: &str) -> bool {
         let is_in = |sections: &[&str]| reference::keys_at(sections).contains(&key);
         (self.hooks.declares_settings && is_in(&["items"]))
-            || (self.hooks.runs_groups && super::stop_timeout::KEYS.contains(&key))
-            || (self.hooks.gets_addresses && (is_in(ADDRESS_SECTIONS) || is_in(&["settings"])))
+            || (self.hooks.runs_groups
+                && (super::stop_timeout::KEYS.contains(&key)
+                    || is_in(ADDRESS_SECTIONS)
+                    || is_in(&["settings"])))
     }
 
     /// Returns whether an item runs programs outside the sandbox.
     #[doc(hidden)]
     #[must_use]
     pub fn needs_host(&self, item: &Item) -> bool {
-        if self.hooks.context == HookContext::Host || !self.hooks.gets_addresses {
+        if self.hooks.context == HookContext::Host || !self.hooks.runs_groups {
             return self.hooks.context == HookContext::Host;
         }
         let resources = self.resources(&item.name, item.own.as_ref());
@@ -269,7 +271,7 @@ mod tests {
     fn the_first_selecting_key_decides_what_a_resource_needs() {
         let mut config = testing::config("a", "a");
         let system = &mut config.systems[0];
-        (system.hooks.runs_groups, system.hooks.gets_addresses) = (true, true);
+        system.hooks.runs_groups = true;
 
         let keys = ["script", "agent", "unit", "start", "ip"];
         for (at, first) in keys.into_iter().enumerate() {

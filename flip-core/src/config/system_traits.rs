@@ -1,31 +1,29 @@
 //! The ways in which the node treats a service differently from other items. Each rule asks one
 //! named question here, and never looks at the flags of a script itself.
 //!
-//! These are the answers for a system of each kind with the defaults. `first` is an
-//! address with that key, `script` a user's script without flags, and `systemd` also stands for
-//! `ocf`. The two scripts have no default for `isolated`, and have `drop` here.
+//! These are the answers for a system of each kind with the defaults. `script` is a user's
+//! script without flags, with `"isolated": "drop"`.
 //!
-//! | question | ip | first | run | library | script | systemd | services |
-//! | --- | --- | --- | --- | --- | --- | --- | --- |
-//! | `is_service` | - | - | - | - | - | yes | yes |
-//! | `bans_failed_holders` | - | - | - | - | - | yes | yes |
-//! | `arrives_when_starting` | - | - | - | - | - | yes | yes |
-//! | `is_up_after_alive` | - | - | - | - | - | yes | yes |
-//! | `skips_repair_when_paused` | - | - | - | - | - | yes | yes |
-//! | `checks_only_on_holder` | - | yes | - | - | - | yes | yes |
-//! | `outlasts_verdict` | - | - | - | - | - | - | yes |
-//! | `waits_for_former_items` | - | - | - | - | yes | yes | yes |
-//! | `is_redefined_in_place` | - | - | - | - | - | yes | yes |
-//! | `has_preflight_of_resources` | - | - | - | - | - | yes | yes |
-//! | `probes_before_start` | - | - | - | - | - | - | yes |
-//! | `keeps_what_works` | - | - | - | - | - | - | yes |
-//! | `reports_starts` | - | - | - | - | - | - | yes |
+//! | question | ip | run | library | script | services |
+//! | --- | --- | --- | --- | --- | --- |
+//! | `is_service` | - | - | - | - | yes |
+//! | `bans_failed_holders` | - | - | - | - | yes |
+//! | `arrives_when_starting` | - | - | - | - | yes |
+//! | `is_up_after_alive` | - | - | - | - | yes |
+//! | `skips_repair_when_paused` | - | - | - | - | yes |
+//! | `checks_only_on_holder` | - | - | - | - | yes |
+//! | `outlasts_verdict` | - | - | - | - | yes |
+//! | `waits_for_former_items` | - | - | - | yes | yes |
+//! | `is_redefined_in_place` | - | - | - | - | yes |
+//! | `has_preflight_of_resources` | - | - | - | - | yes |
+//! | `probes_before_start` | - | - | - | - | yes |
+//! | `keeps_what_works` | - | - | - | - | yes |
+//! | `reports_starts` | - | - | - | - | yes |
 //!
 //! A user's script with `runs_services = true` gets a "yes" in the first six rows. Any script gets
 //! one for `outlasts_verdict` by a `stop_timeout`, which only `services` has by default.
 
-use super::items::ItemSpec;
-use super::{ReleaseMechanism, System, SystemKind};
+use super::{Item, ReleaseMechanism, System, SystemKind};
 
 impl System {
     /// Returns whether messages speak of its items as services, which an edit restarts.
@@ -59,8 +57,8 @@ impl System {
 
     /// Returns whether an item's own checks can succeed only on its holder, because flip starts
     /// there what they test.
-    pub(crate) fn checks_only_on_holder(&self, item: &ItemSpec) -> bool {
-        self.is_service() || !item.first.is_empty()
+    pub(crate) const fn checks_only_on_holder(&self) -> bool {
+        self.is_service()
     }
 
     /// Returns whether a new or changed item waits until the items that the same edit has ended are
@@ -83,25 +81,25 @@ impl System {
     /// Returns whether the servers look for running copies of a new resource before flip starts it.
     /// A replicated item belongs on all of them.
     pub(crate) fn probes_before_start(&self) -> bool {
-        self.hooks.gets_addresses && self.kind == SystemKind::Shard && !self.trial
+        self.hooks.runs_groups && self.kind == SystemKind::Shard && !self.trial
     }
 
     /// Returns whether an item that has failed on all servers stays on the last one, with the
     /// resources that work.
     pub(crate) fn keeps_what_works(&self) -> bool {
-        self.hooks.gets_addresses && self.kind == SystemKind::Shard
+        self.hooks.runs_groups && self.kind == SystemKind::Shard
     }
 
     /// Returns whether the driver says when a resource is starting, so that no check judges that.
     pub(crate) const fn reports_starts(&self) -> bool {
-        self.hooks.gets_addresses
+        self.hooks.runs_groups
     }
 }
 
-impl ItemSpec {
+impl Item {
     /// Returns whether the item stays on a server that was declared down, if that server is back
     /// before its lease ends. A move would be the longer outage.
-    pub(crate) const fn outlasts_verdict(&self) -> bool {
+    pub(crate) fn outlasts_verdict(&self) -> bool {
         self.stop_timeout.is_some()
     }
 }
@@ -110,7 +108,7 @@ impl ItemSpec {
 mod tests {
     use serde_json::{Value, json};
 
-    use crate::config::scripts::{GETS_ADDRESSES, RUNS_GROUPS, RUNS_SERVICES};
+    use crate::config::scripts::{RUNS_GROUPS, RUNS_SERVICES};
     use crate::config::{
         self, ConfigOverrides, ConfigSource, EMBEDDED, NamedScript, RUN_HANDLERS, ScriptFileStatus, System,
     };
@@ -121,7 +119,6 @@ mod tests {
         let address = |item: Value| ("ip", json!({"config": {"interface": "eth0"}, "data": [item]}));
         let (name, system) = match kind {
             "ip" => address(json!("10.0.0.50")),
-            "first" => address(json!({"ip": "10.0.0.50", "first": [{"start": "true", "stop": "true"}]})),
             "run" => ("run", json!({"data": ["x"]})),
             "library" => {
                 ("s", json!({"alive": run_up, "down": run_down, "config": {EMBEDDED: true}, "data": ["x"]}))
@@ -136,8 +133,8 @@ mod tests {
             "servers": Value::from_iter(servers), "cluster": {"system": {name: system}},
         });
 
-        let flags = ["alive", "down", RUNS_SERVICES, RUNS_GROUPS, GETS_ADDRESSES].map(str::to_owned);
-        let scripts = [("script", 2), ("systemd", 4), ("services_up", 5), ("services_down", 5)]
+        let flags = ["alive", "down", RUNS_SERVICES, RUNS_GROUPS].map(str::to_owned);
+        let scripts = [("script", 2), ("services_up", 4), ("services_down", 4)]
             .map(|(name, count)| NamedScript { name, found: ScriptFileStatus::Functions(&flags[..count]) });
         let overrides = ConfigOverrides { id: Some("a"), scripts: &scripts, ..ConfigOverrides::default() };
         let loaded = config::load(&ConfigSource { file: kind, text: &text.to_string() }, &overrides);
@@ -151,7 +148,7 @@ mod tests {
             "arrives_when_starting" => system.arrives_when_starting(),
             "is_up_after_alive" => system.is_up_after_alive(),
             "skips_repair_when_paused" => system.skips_repair_when_paused(),
-            "checks_only_on_holder" => system.checks_only_on_holder(&system.items[0]),
+            "checks_only_on_holder" => system.checks_only_on_holder(),
             "outlasts_verdict" => system.items[0].outlasts_verdict(),
             "waits_for_former_items" => system.waits_for_former_items(),
             "is_redefined_in_place" => system.is_redefined_in_place(),

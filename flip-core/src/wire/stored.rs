@@ -3,6 +3,7 @@
 //!
 //! The *key ring* holds the cluster's encryption keys.
 
+use super::voters::{VoterSource, VoterState};
 use std::fmt;
 
 pub use crate::base::codec::CorruptFile;
@@ -26,6 +27,19 @@ pub enum StoredVoterState {
     Listed,
     /// The bytes that were written last.
     Written(Vec<u8>),
+}
+
+impl StoredVoterState {
+    /// Returns whether the cluster has yet to agree on its first voters, for which it needs all members.
+    #[must_use]
+    pub fn is_migrating(&self) -> bool {
+        match self {
+            Self::Empty => false,
+            Self::Listed => true,
+            Self::Written(bytes) => VoterState::decode(bytes)
+                .is_some_and(|state| matches!(state.source, VoterSource::Migrating { .. })),
+        }
+    }
 }
 
 /// Reads a generation from its file, which has one line with a number.

@@ -56,10 +56,7 @@ pub async fn ask_program(
                 Err(InvalidResponse) => "the server sent an invalid response".to_owned(),
             },
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && !has_proved_key => {
-                return Err(
-                    "the server closed the connection: it uses a different key, or runs an older release"
-                        .to_owned(),
-                );
+                return Err("the server closed the connection: it uses a different key".to_owned());
             }
             Err(error) => format!("the server does not answer: {error}"),
         };

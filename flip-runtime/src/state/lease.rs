@@ -39,8 +39,7 @@ impl StateDir {
         Ok(Some(limits::MAX_LEASE_TTL))
     }
 
-    /// Like [`Self::store_lease`], for leases with their `stop_timeout`. Older releases would take
-    /// such a length in the file `lease` for damage.
+    /// Like [`Self::store_lease`], for leases with their `stop_timeout`.
     pub(super) fn store_longest_stop(&self, length: Duration) -> io::Result<()> {
         let written = self.write(STOP_FILE, format!("{}\n", length.as_millis()).as_bytes());
         written.with_context(|| format!("cannot store the longest `stop_timeout` in {}", self.dir.display()))

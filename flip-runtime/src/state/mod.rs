@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FlockOperation, flock};
 
 use self::disk::replace_file;
+pub use self::voters::peek_voter_state;
 pub use self::write_retry::PendingStateWrites;
 pub use self::writer::StateWriter;
 
@@ -54,6 +55,19 @@ pub struct StateDir {
     _locks: (File, Option<File>),
 }
 
+fn read_file(dir: &Path, name: &str, limit: usize) -> io::Result<Option<Vec<u8>>> {
+    let path = dir.join(name);
+    let mut bytes = Vec::new();
+    let read = match File::open(&path) {
+        Ok(file) => file.take(limit as u64).read_to_end(&mut bytes),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => Err(error),
+    };
+
+    read.with_context(|| format!("cannot read {}", path.display()))?;
+    Ok(Some(bytes))
+}
+
 impl StateDir {
     /// Like [`StateDir::open_as`], for the daemon.
     pub fn open(dir: &Path) -> io::Result<Self> {
@@ -72,7 +86,7 @@ impl StateDir {
         let mut lock_file = open_lock_file(&lock_path).with_context(|| cannot("write to"))?;
 
         // Both the folder and a file in it are locked. The file is needed because not every file
-        // system can lock folders, and an earlier release locks only the file. So an error for the
+        // system can lock folders. So an error for the
         // folder is ignored, unless the disk had no room for the file.
         let folder_locked = try_lock(&folder, dir);
         let has_acquired_locks = match &lock_file {
@@ -94,16 +108,7 @@ impl StateDir {
 
     /// Reads up to `limit` bytes of a file in this directory; `None` if it does not exist.
     pub fn read(&self, name: &str, limit: usize) -> io::Result<Option<Vec<u8>>> {
-        let path = self.dir.join(name);
-        let mut bytes = Vec::new();
-        let read = match File::open(&path) {
-            Ok(file) => file.take(limit as u64).read_to_end(&mut bytes),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => Err(error),
-        };
-
-        read.with_context(|| format!("cannot read {}", path.display()))?;
-        Ok(Some(bytes))
+        read_file(&self.dir, name, limit)
     }
 
     /// Replaces a file of this folder as a whole, and durably. Only its owner may read it.

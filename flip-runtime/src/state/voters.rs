@@ -1,18 +1,15 @@
 //! The file `voters`: this server's state in the agreement on which servers vote.
 //!
-//! After a downgrade and another upgrade, this file is outdated: an older release neither reads nor
-//! updates it, and may change the voters without it.
-//!
-//! The two generation files reveal that case, because every release rewrites them when it starts.
-//! This release appends a *mark* to the generation, and an older one does not. So the file `voters`
-//! counts only if the mark is there.
+//! The file counts only if the two generation files have a *mark*. Without the mark, 0.1.0 has run
+//! last, which changes the voters without this file.
 
 use std::io;
+use std::path::Path;
 
 use flip_core::internal::stored::StoredVoterState;
 
 use super::generation::GENERATION_FILES;
-use super::{Context, StateDir};
+use super::{Context, StateDir, read_file};
 
 pub(super) const FILE_NAME: &str = "voters";
 /// The mark: an empty line after the number, which every release ignores.
@@ -20,22 +17,26 @@ pub(super) const GENERATION_MARK: &str = "\n\n";
 /// The largest file that is read. A longer one counts as damaged.
 const MAX_FILE_LEN: usize = 1 << 20;
 
+/// Reads the state in a server's folder without its lock, and changes nothing.
+pub fn peek_voter_state(dir: &Path) -> io::Result<StoredVoterState> {
+    let mut generations = Vec::new();
+    for name in GENERATION_FILES {
+        generations.extend(read_file(dir, name, 64)?);
+    }
+
+    if generations.iter().any(|content| content.ends_with(GENERATION_MARK.as_bytes())) {
+        return Ok(read_file(dir, FILE_NAME, MAX_FILE_LEN)?
+            .map_or(StoredVoterState::Empty, StoredVoterState::Written));
+    }
+    Ok(if generations.is_empty() { StoredVoterState::Empty } else { StoredVoterState::Listed })
+}
+
 impl StateDir {
     /// Reads the state of the previous run. Call it before this run's generation is stored.
     pub fn load_voter_state(&self) -> io::Result<StoredVoterState> {
-        let mut generations = Vec::new();
-        for name in GENERATION_FILES {
-            if let Some(content) = self.read(name, 64)? {
-                generations.push(content);
-            }
-        }
-
-        let is_marked = generations.iter().any(|content| content.ends_with(GENERATION_MARK.as_bytes()));
-        if is_marked {
-            return Ok(match self.read(FILE_NAME, MAX_FILE_LEN)? {
-                Some(bytes) => StoredVoterState::Written(bytes),
-                None => StoredVoterState::Empty,
-            });
+        let state = peek_voter_state(&self.dir)?;
+        if matches!(state, StoredVoterState::Written(_)) {
+            return Ok(state);
         }
 
         // This run is about to store its generation with the mark, which would make an outdated
@@ -49,9 +50,7 @@ impl StateDir {
         {
             return Err(error).with_context(|| format!("cannot remove the outdated file {}", path.display()));
         }
-
-        let has_run_before = !generations.is_empty();
-        Ok(if has_run_before { StoredVoterState::Listed } else { StoredVoterState::Empty })
+        Ok(state)
     }
 }
 

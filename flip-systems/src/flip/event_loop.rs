@@ -164,7 +164,6 @@ impl EventLoop {
     pub(super) fn new(setup: EventLoopSetup) -> Self {
         let EventLoopSetup { config, registry, systems, witness, checks, program, inbox } = setup;
         let commands = CommandRegistry::default();
-        commands.configure(&config);
 
         let (query_sender, query_results) = mpsc::unbounded_channel();
         let (hook_sender, hook_results) = mpsc::unbounded_channel();
@@ -459,9 +458,6 @@ impl EventLoop {
             }
         }
 
-        for (item, problem) in self.commands.take_problem_changes(|item| driver.node.lease_status(item)) {
-            driver.deliver(self, Input::Usable { item, trouble: problem });
-        }
         for (item, why) in self.commands.take_failures() {
             driver.deliver(self, Input::CommandFailed { item, why });
         }
@@ -470,10 +466,10 @@ impl EventLoop {
     /// Passes a system's report about an item to the node. `SystemReport` describes the cases.
     fn handle_report(&mut self, driver: &mut Driver, item: ItemRef, report: SystemReport) {
         let input = match report {
-            SystemReport::Usable(problem) => {
-                let problem = self.host_access.merge_link_problem(&self.config, item, problem);
-                Input::Usable { item, trouble: self.commands.merge_link_problem(item, problem) }
-            }
+            SystemReport::Usable(problem) => Input::Usable {
+                item,
+                trouble: self.host_access.merge_link_problem(&self.config, item, problem),
+            },
             SystemReport::Quiet(on) => Input::Quiet { item, on },
             SystemReport::SameMac(with) => Input::SameMac { item, with },
             SystemReport::HostHas(found) => Input::HostHas { item, found },
@@ -508,7 +504,6 @@ impl EventLoop {
         }
 
         self.inbox.set_config(&config);
-        self.commands.configure(&config);
         self.notifier.config_changed();
         self.host_access.config_changed();
         self.program.config_applied();

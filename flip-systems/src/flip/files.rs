@@ -69,7 +69,7 @@ pub struct ConfigBundle {
 }
 
 impl ConfigBundle {
-    /// Returns the errors that do not stop a daemon, because earlier releases started with them: a
+    /// Returns the errors that do not stop a daemon: a
     /// system that its script refuses, and a script with a wrong suffix.
     #[doc(hidden)]
     #[must_use]
@@ -199,7 +199,9 @@ impl ConfigFiles {
         self.dir.join(path)
     }
 
-    fn scripts_dir(&self) -> PathBuf {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn scripts_dir(&self) -> PathBuf {
         self.resolve_path(self.script_names.dir.as_deref().unwrap_or(DEFAULT_SCRIPTS_DIR))
     }
 }

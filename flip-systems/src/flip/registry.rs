@@ -216,7 +216,7 @@ impl Registry {
         if let Some(engine) = self.lua.as_ref().filter(|_| wraps_addresses(assigned.system)) {
             let services = ServiceSystem::open(engine, opened, assigned, drift);
             opened = services.map_err(|name| unknown_script(assigned.system, "via", name))?;
-        } else if assigned.system.hooks.via.is_some() && !assigned.system.hooks.gets_addresses {
+        } else if assigned.system.hooks.via.is_some() && !assigned.system.hooks.runs_groups {
             let script = self.open_lua_system(assigned, drift, "via")?;
             let removes_leftovers = assigned.system.hooks.remove_on_start && !assigned.system.trial;
             let leftover_reporter = removes_leftovers.then(|| Reporter::new(drift, assigned));
@@ -258,7 +258,7 @@ impl Registry {
 
 /// Returns whether these are services of which some have addresses.
 fn wraps_addresses(system: &SystemSpec) -> bool {
-    system.hooks.gets_addresses && system.items.iter().any(|item| item.ip.is_some())
+    system.hooks.runs_groups && system.items.iter().any(|item| item.ip.is_some())
 }
 
 fn unknown_script(system: &SystemSpec, key: &'static str, name: String) -> OpenError {

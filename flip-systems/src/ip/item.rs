@@ -52,7 +52,7 @@ impl AssignedItems {
             let conflict = ConflictSettings::read(system, item)?;
             let Some(ip) = &item.ip else {
                 // A service need not have an address.
-                if system.hooks.gets_addresses {
+                if system.hooks.runs_groups {
                     continue;
                 }
                 let what = "addresses (`Item::ip`)";

@@ -92,8 +92,7 @@ pub fn default_gateways() -> io::Result<Vec<IpAddr>> {
 }
 
 /// The metric of hidden addresses, which only serve connections that are being drained (the module
-/// `tcp::drain`). Each daemon on a host adds its own number to this base. Older releases recognise
-/// hidden addresses by IFA_PROTO or the label, and remove them.
+/// `tcp::drain`). Each daemon on a host adds its own number to this base.
 pub(crate) const HIDDEN_METRIC_BASE: u32 = 103_000_000;
 
 /// For a hidden address, returns the number of the daemon on this host that added it.

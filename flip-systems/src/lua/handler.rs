@@ -59,7 +59,7 @@ impl LuaSystem {
     /// The name for which the engine has no script.
     pub fn new(engine: Arc<Engine>, system: &SystemSpec, timeout: Duration) -> Result<Self, String> {
         // The script of a service has `via` as a part of its addresses.
-        let via = system.hooks.via.as_ref().filter(|_| !system.hooks.gets_addresses);
+        let via = system.hooks.via.as_ref().filter(|_| !system.hooks.runs_groups);
         Self::with_scripts(engine, system, via, timeout)
     }
 
@@ -93,7 +93,7 @@ impl LuaSystem {
             timeout,
             query_entry: EntryPoint::for_queries_of(system),
         };
-        let is_service = via.is_none() && system.hooks.gets_addresses;
+        let is_service = via.is_none() && system.hooks.runs_groups;
         let caller = ScriptCaller {
             engine,
             alive,

@@ -130,8 +130,7 @@ impl SavedHooks {
         }
 
         let script_with = |hook, name| {
-            let script =
-                engine.script(hooks.via.as_ref().filter(|_| !hooks.gets_addresses).unwrap_or(name))?;
+            let script = engine.script(hooks.via.as_ref().filter(|_| !hooks.runs_groups).unwrap_or(name))?;
             script.has(hook).then(|| script.name.clone())
         };
         Some(Self::Scripts {

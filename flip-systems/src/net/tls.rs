@@ -196,7 +196,7 @@ fn read_pem<T>(file: &Path, parse: impl Fn(&[u8]) -> Result<T, pem::Error>) -> R
 /// have a private key.
 #[doc(hidden)]
 #[must_use]
-pub fn describe_pem_error(error: &pem::Error) -> String {
+fn describe_pem_error(error: &pem::Error) -> String {
     match error {
         pem::Error::Io(error) => why_unreadable(error),
         pem::Error::NoItemsFound => "no items found".to_owned(),

@@ -10,10 +10,6 @@
 //! 2. It delays the item's `down` hook until the commands have stopped, so that they never run on
 //!    two servers at once.
 //!
-//! An item may also have prerequisites, which start before the item comes up and stop after it is
-//! down. Their runner is registered like any command, and the module [`prerequisites`] has the
-//! rules that differ.
-//!
 //! The daemon cannot see the processes, so it infers from a command's connection whether the
 //! command is running:
 //!
@@ -23,7 +19,6 @@
 //! | reports that all its processes have exited | no |
 //! | breaks, or stays silent | until the last lease that it received expires |
 
-mod prerequisites;
 mod tokens;
 
 use std::collections::BTreeMap;
@@ -37,9 +32,6 @@ use flip_core::internal::limits::MAX_LEASE_TTL;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-pub use self::prerequisites::PrerequisiteProgress;
-pub(crate) use self::prerequisites::PrerequisiteStop;
-use self::prerequisites::Prerequisites;
 use self::tokens::InitialTokens;
 use crate::linux::clock;
 use flip_runtime::os::lock;
@@ -57,17 +49,6 @@ pub struct CommandRegistration {
     pub runs: bool,
     /// The expiry of the last lease that it received.
     pub until: Option<Time>,
-    /// Its progress, if it is the runner of prerequisites.
-    pub first: Option<PrerequisiteProgress>,
-}
-
-/// The two kinds of `flip run`, which are stopped at different times.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum CommandKind {
-    /// Runs a command of the user, and stops before the `down` hook.
-    Ordinary,
-    /// Runs the item's prerequisites, and stops after the `down` hook.
-    Runner,
 }
 
 /// The reason for removing a command from the registry.
@@ -83,7 +64,7 @@ enum Removal {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CommandRegistry {
     state: Arc<Mutex<CommandTable>>,
-    /// Notified whenever a command is removed, or a runner reports progress.
+    /// Notified whenever a command is removed.
     changed: Arc<watch::Sender<()>>,
 }
 
@@ -92,9 +73,7 @@ struct CommandTable {
     last_id: u64,
     items: BTreeMap<ItemId, Vec<RegisteredCommand>>,
     /// Commands that disconnected without reporting their exit may run until these times.
-    disconnected_until: BTreeMap<(ItemId, CommandKind), Time>,
-    /// An entry for each item that has prerequisites.
-    prerequisites: BTreeMap<ItemId, Prerequisites>,
+    disconnected_until: BTreeMap<ItemId, Time>,
     /// The commands that failed right after their start, each with the reason. They wait here until
     /// `take_failures` passes them to the node.
     failures: Vec<(ItemId, String)>,
@@ -118,8 +97,6 @@ struct RegisteredCommand {
     lease_end: Option<Time>,
     /// The length of that lease.
     lease_duration: Duration,
-    /// The last progress report of a runner; `None` for an ordinary command.
-    runner_progress: Option<PrerequisiteProgress>,
     /// The node's fencing token for the item.
     token: Option<u64>,
     /// Sends the status and that token to the command's [`CommandHandle`].
@@ -156,7 +133,6 @@ impl CommandRegistry {
             // here.
             lease_end: registration.until.map(|until| until.min(clock::now() + MAX_LEASE_TTL)),
             lease_duration: Duration::ZERO,
-            runner_progress: registration.first,
             token: None,
             status_sender,
         });
@@ -170,18 +146,16 @@ impl CommandRegistry {
     /// Returns true if any command may now run under a lease. Such a command may outlive a crash of
     /// the daemon, so the caller records that for the daemon's next run.
     pub(crate) fn update(&self, status_of: impl Fn(ItemId) -> (LeaseStatus, Option<u64>)) -> bool {
-        let CommandTable { items, prerequisites, .. } = &mut *self.lock();
+        let items = &mut self.lock().items;
         let now = clock::now();
         let mut has_leased_commands = false;
 
         for (item, commands) in items {
             let (status, token) = status_of(*item);
-            let prerequisites_wanted = prerequisites.get(item).is_some_and(|state| state.should_run);
-            has_leased_commands |=
-                prerequisites_wanted || matches!(status, LeaseStatus::Here(Deadline { until: Some(_), .. }));
+            has_leased_commands |= matches!(status, LeaseStatus::Here(Deadline { until: Some(_), .. }));
             for command in commands {
                 command.token = token;
-                command.update_status(status, prerequisites_wanted, now);
+                command.update_status(status, now);
             }
         }
 
@@ -211,21 +185,15 @@ impl CommandRegistry {
     pub(crate) fn stop_commands(&self, item: ItemId) -> impl Future<Output = ()> + Send + use<> {
         let now = clock::now();
         let mut table = self.lock();
-        let all = table.items.get_mut(&item).into_iter().flatten();
-        for command in all.filter(|command| command.kind() == CommandKind::Ordinary) {
+        for command in table.items.get_mut(&item).into_iter().flatten() {
             command.leaving_since.get_or_insert(now);
         }
         drop(table);
 
-        self.wait_until_stopped(item, CommandKind::Ordinary)
-    }
-
-    /// Waits until an item's commands of this kind have exited, or their leases have expired.
-    fn wait_until_stopped(&self, item: ItemId, kind: CommandKind) -> impl Future<Output = ()> + Send + use<> {
         let commands = self.clone();
         let mut changes = self.changed.subscribe();
         async move {
-            while let Some(until) = commands.runs_until(item, kind) {
+            while let Some(until) = commands.runs_until(item) {
                 let remaining = until.since(clock::now());
                 if remaining.is_zero() {
                     return;
@@ -239,12 +207,11 @@ impl CommandRegistry {
 
     /// Returns the time by which all commands of an item are certain to have stopped; `None` if
     /// none runs under a lease.
-    fn runs_until(&self, item: ItemId, kind: CommandKind) -> Option<Time> {
+    fn runs_until(&self, item: ItemId) -> Option<Time> {
         let table = self.lock();
         let commands = table.items.get(&item).into_iter().flatten();
-        let lease_ends =
-            commands.filter(|command| command.kind() == kind).filter_map(|command| command.lease_end);
-        lease_ends.chain(table.disconnected_until.get(&(item, kind)).copied()).max()
+        let lease_ends = commands.filter_map(|command| command.lease_end);
+        lease_ends.chain(table.disconnected_until.get(&item).copied()).max()
     }
 
     /// Returns the longest grace period of the running commands.
@@ -263,14 +230,12 @@ impl CommandRegistry {
             table.items.remove(&item);
         }
 
-        table.record_runner_exit(item, &command);
-
         let now = clock::now();
         table.disconnected_until.retain(|_, until| *until > now);
         if cause == Removal::Disconnected
             && let Some(until) = command.lease_end
         {
-            let last = table.disconnected_until.entry((item, command.kind())).or_insert(until);
+            let last = table.disconnected_until.entry(item).or_insert(until);
             *last = until.max(*last);
         }
 
@@ -279,15 +244,10 @@ impl CommandRegistry {
 }
 
 impl RegisteredCommand {
-    const fn kind(&self) -> CommandKind {
-        if self.runner_progress.is_some() { CommandKind::Runner } else { CommandKind::Ordinary }
-    }
-
     /// Derives the command's status from the status of its item, and sends it.
-    /// `prerequisites_wanted` is true while the item's prerequisites should run.
-    fn update_status(&mut self, item_status: LeaseStatus, prerequisites_wanted: bool, now: Time) {
+    fn update_status(&mut self, item_status: LeaseStatus, now: Time) {
         let in_grace_period = self.leaving_since.is_some_and(|since| now < since + self.grace);
-        let status = match self.effective_status(item_status, prerequisites_wanted) {
+        let status = match item_status {
             // A command that has not started must not start while its item is leaving.
             LeaseStatus::Leaving(_) if !self.may_run => LeaseStatus::Away,
             // After the grace period the lease is no longer renewed, so that a command that does
@@ -295,8 +255,7 @@ impl RegisteredCommand {
             LeaseStatus::Leaving(deadline) if !in_grace_period => {
                 LeaseStatus::Leaving(Deadline { until: self.lease_end, ..deadline })
             }
-            // An ordinary command waits until the item is up. For a runner, `effective_status` has
-            // already replaced `Coming`.
+            // A command waits until the item is up.
             LeaseStatus::Coming(_) => LeaseStatus::Away,
             status => status,
         };
@@ -365,6 +324,11 @@ impl CommandHandle {
         Some(self.now())
     }
 
+    /// Records that the command has failed right after its start.
+    pub fn report_failure(&self, why: String) {
+        self.commands.lock().failures.push((self.item, why));
+    }
+
     /// Records that the command and all its child processes have exited.
     pub fn gone(self) {
         self.commands.remove(self.item, self.id, Removal::Exited);
@@ -385,7 +349,7 @@ mod tests {
     const ITEM: ItemId = ItemId(7);
     const LEASE: Duration = Duration::from_secs(4);
     const START: CommandRegistration =
-        CommandRegistration { grace: Duration::from_secs(10), runs: false, until: None, first: None };
+        CommandRegistration { grace: Duration::from_secs(10), runs: false, until: None };
 
     fn deadline(until: Time) -> Deadline {
         Deadline { until: Some(until), lease: LEASE }
@@ -441,9 +405,9 @@ mod tests {
     fn a_wrong_number_does_not_keep_an_item_here_for_ever() {
         let commands = CommandRegistry::default();
         let until = Some(Time::from_nanos(u64::MAX));
-        let _handle = commands
-            .register(ITEM, CommandRegistration { grace: Duration::MAX, runs: true, until, first: None });
-        assert!(commands.runs_until(ITEM, CommandKind::Ordinary).unwrap() <= clock::now() + MAX_LEASE_TTL);
+        let _handle =
+            commands.register(ITEM, CommandRegistration { grace: Duration::MAX, runs: true, until });
+        assert!(commands.runs_until(ITEM).unwrap() <= clock::now() + MAX_LEASE_TTL);
         assert_eq!(commands.max_grace_period(), MAX_GRACE_PERIOD);
     }
 

@@ -14,8 +14,7 @@
 //!    and only then runs the `down` hook.
 //!
 //! The module `commands` runs in the daemon. The other modules run in `flip run`: `supervisor`,
-//! `egress_fence` (blocks the command's traffic after the lease), and `first` (runs the item's
-//! prerequisites).
+//! and `egress_fence`, which blocks the command's traffic after the lease.
 //!
 //! Any item can have commands. An item of the handler `run_up` exists only for its commands: it has
 //! no address or other resource to bring up. `RunSystem` in this file serves such items.
@@ -23,7 +22,6 @@
 pub(crate) mod commands;
 #[expect(unsafe_code, reason = "bpf(2) has no safe wrapper")]
 pub mod egress_fence;
-pub mod first;
 #[expect(unsafe_code, reason = "processes, namespaces and timers have no safe wrappers")]
 pub mod supervisor;
 
@@ -31,7 +29,7 @@ use std::collections::BTreeSet;
 use std::future::ready;
 use std::sync::{Arc, Mutex};
 
-pub use commands::{CommandHandle, CommandRegistration, PrerequisiteProgress};
+pub use commands::{CommandHandle, CommandRegistration};
 
 use crate::system::{Context, HookFuture, ObserveFuture, System};
 use flip_runtime::os::lock;

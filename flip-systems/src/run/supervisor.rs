@@ -19,24 +19,17 @@ mod kill_timer;
 mod namespace;
 mod signals;
 
-use std::fs::File;
 use std::io;
-use std::path::Path;
-
-use flip_core::config::StartStopCommands;
 
 pub use self::child::CommandExit;
 use self::child::{ChildMain, fork_and_run, raise_priority, send_signal, set_parent_death_signal};
 use self::container::Container;
 use self::exec::exec_command;
 pub use self::exec::{CommandSpec, set_fencing_token};
-pub(super) use self::exec::{EXIT_SETUP_FAILED, print_error};
 use self::group::ProcessGroup;
-pub(super) use self::group::ShellProcess;
 pub use self::kill_timer::KillTimer;
 use self::namespace::Namespace;
-pub use self::signals::{ReceivedSignal, SIGTERM, SignalFd, is_fatal_signal, wait, wait_for_any};
-use super::first::run_prerequisites;
+pub use self::signals::{ReceivedSignal, SIGTERM, SignalFd, is_fatal_signal, wait};
 
 /// The mechanism that ensures that all processes of a command can be killed together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,16 +57,6 @@ pub fn detect_containment() -> io::Result<Containment> {
     Ok(Containment::Namespace)
 }
 
-/// Returns the containment for an item's prerequisites. These often call `systemctl`, which works
-/// only outside of a PID namespace, so under systemd the unit is used.
-///
-/// # Errors
-/// As [`detect_containment`].
-pub fn detect_containment_for_first() -> io::Result<Containment> {
-    let has_systemd = Path::new("/run/systemd/system").exists();
-    if has_systemd && std::process::id() != 1 { Ok(Containment::Unit) } else { detect_containment() }
-}
-
 /// The processes of a command.
 #[derive(Debug)]
 pub struct ProcessTree(ContainedProcesses);
@@ -96,20 +79,6 @@ impl ProcessTree {
     /// When the kernel refuses a process or a namespace.
     pub fn start(spec: &CommandSpec, containment: Containment) -> io::Result<Self> {
         Self::spawn(&|| exec_command(spec), containment)
-    }
-
-    /// Starts an item's prerequisites. Their progress is written to `report`, one line for each
-    /// step. The file `undo_log` lists those that have started and not stopped yet.
-    ///
-    /// # Errors
-    /// As [`ProcessTree::start`].
-    pub fn start_first(
-        commands: &[StartStopCommands],
-        report: &File,
-        undo_log: &Path,
-        containment: Containment,
-    ) -> io::Result<Self> {
-        Self::spawn(&|| run_prerequisites(commands, report, undo_log), containment)
     }
 
     fn spawn(main: ChildMain<'_>, containment: Containment) -> io::Result<Self> {

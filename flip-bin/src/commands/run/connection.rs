@@ -10,7 +10,6 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use flip_core::config::StartStopCommands;
 use flip_core::internal::lease::{Deadline, LeaseStatus};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -35,9 +34,6 @@ pub struct RunConnection {
 pub enum RunEvent {
     /// Whether the command may run, and the fencing token of the lease.
     LeaseStatus(LeaseStatus, Option<u64>),
-    /// The item's prerequisites, which must succeed before the daemon adds the item's address to
-    /// this host.
-    First(Vec<StartStopCommands>),
     /// The daemon refuses the request.
     Refused {
         /// The HTTP status code.
@@ -54,17 +50,13 @@ impl RunConnection {
     pub fn open(socket: &Path, item: &str, query: &RunQuery) -> io::Result<Self> {
         let mut socket = connect(socket)?;
 
-        let RunQuery { grace_ms, runs, until_ns, token, first, ready } = query;
+        let RunQuery { grace_ms, runs, until_ns, token } = query;
         let mut extra_query = String::new();
         if let Some(until) = until_ns {
             extra_query += &format!("&until_ns={until}");
         }
         if let Some(token) = token {
             extra_query += &format!("&token={token}");
-        }
-        if *first {
-            // Like `token`, these two are sent only if needed, because older daemons refuse them.
-            extra_query += &format!("&first=true&ready={ready}");
         }
 
         // HTTP/1.0, so that the response is not chunked. The declared length is more than all
@@ -136,7 +128,7 @@ impl RunConnection {
         Some(text)
     }
 
-    /// Reports the progress of the `first` commands, or that a command has failed to start.
+    /// Reports that a command has failed to start.
     pub fn report(&mut self, line: &str) {
         // If the daemon is gone, the next request carries the state.
         let _ = self.socket.write_all(format!("{line}\n").as_bytes());
@@ -177,7 +169,6 @@ fn parse_event(event: &str) -> io::Result<Option<RunEvent>> {
     let deadline = || lease.map(Deadline::from).ok_or_else(protocol_error);
 
     let status = match kind {
-        "first" => return Ok(Some(RunEvent::First(parse_data(event)?))),
         "unknown" => LeaseStatus::Unknown,
         "away" => LeaseStatus::Away,
         "here" => LeaseStatus::Here(deadline()?),

@@ -1,7 +1,6 @@
 //! Keeps `flip run` connected to the local daemon, which reports whether the command may run.
 //!
-//! `flip run` runs a command (the *job*) only while this server holds an item. Without a command,
-//! the job is the item's prerequisites, which must succeed before its address is added.
+//! `flip run` runs a command (the *job*) only while this server holds an item.
 //!
 //! The daemon may start later, or restart. So a lost connection is opened again, and each request
 //! tells the daemon whether the job runs already, and under which lease.
@@ -54,11 +53,6 @@ impl CommandSupervisor<'_> {
                 RunEvent::LeaseStatus(status, fencing_token) => {
                     statuses.push(LeaseUpdate { status, fencing_token })
                 }
-                RunEvent::First(commands) => {
-                    if let Some(prerequisites) = &mut self.prerequisites {
-                        prerequisites.commands = commands;
-                    }
-                }
                 RunEvent::Refused { status, why } => {
                     self.connection = None;
                     // A refusal is final only before the command has started. Later it may come
@@ -106,28 +100,14 @@ impl CommandSupervisor<'_> {
 
         let deadline = self.job.as_ref().map(|job| job.deadline);
         let is_running = deadline.is_some();
-        // Before any job runs, stop what an earlier `flip run` has left.
-        if !is_running && let Some(prerequisites) = &mut self.prerequisites {
-            prerequisites.set_undo_log_path(socket, &self.args.item);
-            prerequisites.undo_leftovers(self.args.grace)?;
-        }
-
         let query = RunQuery {
             grace_ms: self.args.grace.as_millis() as u64,
             runs: is_running,
             until_ns: deadline.and_then(|deadline| deadline.until).map(Time::as_nanos),
             token: self.job.as_ref().and_then(|job| job.token),
-            first: self.prerequisites.is_some(),
-            ready: self.prerequisites.as_ref().is_some_and(|prerequisites| prerequisites.is_ready),
         };
         let open = RunConnection::open(socket, &self.args.item, &query);
-        let mut connection = open.with_context(|| format!("no daemon at {}", socket.display()))?;
-
-        if !is_running && let Some(prerequisites) = &self.prerequisites {
-            // Tell the daemon whether stopping those leftovers has failed.
-            connection.report(&prerequisites.cleanup_report());
-        }
-        Ok(connection)
+        open.with_context(|| format!("no daemon at {}", socket.display()))
     }
 
     /// Finds the socket of the daemon.

@@ -11,8 +11,6 @@
 //!
 //! So the command ends in time even if this process hangs. At the deadline, an `EgressFence` also
 //! blocks the command's outgoing traffic.
-//!
-//! The running *job* is either the user's command, or the prerequisites of a floating IP.
 
 use std::time::Duration;
 
@@ -23,14 +21,11 @@ use flip_systems::run::supervisor;
 
 use super::CommandSupervisor;
 use super::daemon_link::{DAEMON_RESPONSE_TIMEOUT, RECONNECT_INTERVAL};
-use super::prerequisites::{self, Prerequisites};
 use super::remote_holder;
 
 /// How long a command without a lease keeps running while a restarted daemon does not hold its item
 /// yet.
 const DAEMON_RESTART_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// How long the prerequisites wait for their address to leave, after this process was told to stop.
-const ADDRESS_REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl CommandSupervisor<'_> {
     /// Handles expired deadlines, and returns the next time to wake up.
@@ -40,15 +35,10 @@ impl CommandSupervisor<'_> {
         let schedule = job.deadline.until.map(|until| KillSchedule::new(until, job.deadline.lease));
 
         // Without a lease, only a daemon that keeps reporting the item as away stops the command.
-        let mut terminate_at = match schedule {
+        let terminate_at = match schedule {
             Some(schedule) => Some(schedule.ask),
             None => job.away_since.map(|since| since + DAEMON_RESTART_GRACE_PERIOD),
         };
-        // When this process gets SIGTERM, it first asks the daemon to remove the address, because
-        // the address must go before its service. The prerequisites wait only briefly for that.
-        if self.prerequisites.is_some() {
-            terminate_at = earlier(terminate_at, job.signalled_at.map(|at| at + ADDRESS_REMOVAL_TIMEOUT));
-        }
         if terminate_at.is_some_and(|terminate_at| terminate_at <= now) {
             self.terminate(now, "this server may no longer hold the item");
         }
@@ -68,16 +58,13 @@ impl CommandSupervisor<'_> {
         due.map_or(next_poll, |due| due.min(next_poll))
     }
 
-    /// Returns how long to wait for an event if no deadline comes first. Three things need polling:
-    /// reconnecting to the daemon, checking whether another server holds the item (`--no-wait`),
-    /// and stopping services that an earlier `flip run` may have left running.
+    /// Returns how long to wait for an event if no deadline comes first. Two things need polling:
+    /// reconnecting to the daemon, and checking whether another server holds the item (`--no-wait`).
     fn poll_interval(&self) -> Duration {
         if self.connection.is_none() {
             RECONNECT_INTERVAL
         } else if self.remote_holder.is_some() {
             remote_holder::POLL_INTERVAL
-        } else if self.prerequisites.as_ref().is_some_and(Prerequisites::has_leftovers) {
-            prerequisites::STOP_RETRY_DELAY
         } else {
             DAEMON_RESPONSE_TIMEOUT
         }
@@ -91,24 +78,11 @@ impl CommandSupervisor<'_> {
         self.log(&format!("{why}: stopping the command"));
     }
 
-    /// Kills the command, and tells the daemon if that interrupts the prerequisites' `stop`.
     fn kill(&mut self, now: Time) {
         let Some(job) = &mut self.job else { return };
         job.is_killed = true;
         job.stopping_since.get_or_insert(now);
         job.processes.kill();
-
-        // The report `stuck` tells the daemon that a service may still be running. It is sent only
-        // if the prerequisites have not reported a failed `stop` themselves.
-        self.forward_progress();
-        if let (Some(prerequisites), Some(connection)) = (&self.prerequisites, &mut self.connection)
-            && !prerequisites.is_stuck
-        {
-            connection.report(
-                "stuck the `stop` commands did not finish in time; increase the timeout with `flip run \
-                 --grace DURATION`",
-            );
-        }
         self.log("the command did not exit in time: killing it");
     }
 

@@ -8,14 +8,12 @@
 //!
 //! If the item has a lease, `deadlines` enforces it. The command gets the lease's fencing token.
 //!
-//! There are two variants. Without a command, `flip run` runs the item's prerequisites, which must
-//! succeed before its address is added. With `--no-wait`, it exits if another server holds the item
+//! With `--no-wait`, it exits if another server holds the item
 //! (`remote_holder`).
 
 mod connection;
 mod daemon_link;
 mod deadlines;
-mod prerequisites;
 mod remote_holder;
 
 use std::io::{self, Write as _};
@@ -39,7 +37,6 @@ use crate::shared::service::ServiceNotifier;
 use connection::RunConnection;
 use daemon_link::LeaseUpdate;
 use deadlines::may_start;
-use prerequisites::Prerequisites;
 use remote_holder::{RemoteHolderCheck, RemoteHolderStatus};
 
 /// The exit code if this server may not run the command any more.
@@ -58,14 +55,7 @@ pub fn run(args: &RunArgs) -> Outcome {
 fn supervise(args: &RunArgs) -> Result<ExitCode> {
     let user = args.user.as_deref().map(privileges::find_user).transpose()?;
     let spec = CommandSpec { command: args.command.clone(), user };
-    let runs_prerequisites = args.command.is_empty();
-
-    let containment = if runs_prerequisites {
-        supervisor::detect_containment_for_first()
-    } else {
-        supervisor::detect_containment()
-    };
-    let containment = containment.map_err(|error| {
+    let containment = supervisor::detect_containment().map_err(|error| {
         anyhow!(
             "cannot create a PID namespace for the command: {error}; run this as root with CAP_SYS_ADMIN, \
              or as the first process of a container. In a systemd unit, remove RestrictNamespaces= and use \
@@ -86,7 +76,6 @@ fn supervise(args: &RunArgs) -> Result<ExitCode> {
         has_logged_wait: false,
         job: None,
         remote_holder: None,
-        prerequisites: runs_prerequisites.then(Prerequisites::default),
     };
     let outcome = command_supervisor.run(&spec, containment, &signals);
 
@@ -99,7 +88,7 @@ fn supervise(args: &RunArgs) -> Result<ExitCode> {
     outcome
 }
 
-/// A running command, or the running prerequisites.
+/// A running command.
 struct RunningJob {
     processes: ProcessTree,
     /// How long it may run.
@@ -107,8 +96,8 @@ struct RunningJob {
     /// The fencing token in its environment.
     token: Option<u64>,
     started_at: Time,
-    /// When this process got a signal that is meant to end the command.
-    signalled_at: Option<Time>,
+    /// True once this process has got a signal that is meant to end the command.
+    was_signalled: bool,
     /// When this process began to stop the command.
     stopping_since: Option<Time>,
     is_killed: bool,
@@ -141,8 +130,6 @@ struct CommandSupervisor<'a> {
     job: Option<RunningJob>,
     /// With `--no-wait`: checks whether another server holds the item.
     remote_holder: Option<RemoteHolderCheck>,
-    /// The item's prerequisites, which run if the command line has no command.
-    prerequisites: Option<Prerequisites>,
 }
 
 impl CommandSupervisor<'_> {
@@ -171,18 +158,13 @@ impl CommandSupervisor<'_> {
                 }
             }
 
-            if let Some(code) = self.retry_stopping_leftovers()? {
-                return Ok(code);
-            }
             if let Some(code) = self.check_remote_holder(now) {
                 return Ok(code);
             }
-            self.forward_progress();
 
             let due = self.handle_timeouts(now);
             let connection = self.connection.as_ref().map(std::os::fd::AsFd::as_fd);
-            let progress = self.prerequisites.as_ref().and_then(Prerequisites::progress_fd);
-            supervisor::wait_for_any(signals, [connection, progress], due.since(clock::now()))
+            supervisor::wait(signals, connection, due.since(clock::now()))
                 .context("cannot wait for events")?;
         }
     }
@@ -197,22 +179,8 @@ impl CommandSupervisor<'_> {
                 }
             }
             (ReceivedSignal::ForCommand(signal), Some(job)) => {
-                let is_first_signal = job.signalled_at.is_none();
-                if is_first_signal && supervisor::is_fatal_signal(signal) {
-                    job.signalled_at = Some(now);
-                }
-
-                let has_address =
-                    self.prerequisites.as_ref().is_some_and(|prerequisites| prerequisites.is_ready);
-                match &mut self.connection {
-                    // The address must go before the service that the prerequisites started. So
-                    // report a failure instead of passing the signal on: the daemon then removes
-                    // the address, and lets the service stop afterwards.
-                    Some(connection) if has_address && is_first_signal && signal == supervisor::SIGTERM => {
-                        connection.report("failed it was told to stop");
-                    }
-                    _ => job.processes.signal(signal),
-                }
+                job.was_signalled |= supervisor::is_fatal_signal(signal);
+                job.processes.signal(signal);
             }
             (ReceivedSignal::ForCommand(signal) | ReceivedSignal::ToAll(signal), None)
                 if supervisor::is_fatal_signal(signal) =>
@@ -287,7 +255,7 @@ impl CommandSupervisor<'_> {
         self.check_remote_holder(now) == Some(ExitCode::SUCCESS)
     }
 
-    /// Starts the command or the prerequisites, under the lease with this deadline and token.
+    /// Starts the command under the lease with this deadline and token.
     fn start_job(
         &mut self,
         spec: &CommandSpec,
@@ -306,23 +274,18 @@ impl CommandSupervisor<'_> {
         self.arm_kill_timer(deadline)?;
         supervisor::set_fencing_token(token);
 
-        let processes = match &mut self.prerequisites {
-            Some(prerequisites) => prerequisites.start(containment)?,
-            None => {
-                // A `--no-wait` job often signals a service on its host, which a PID namespace
-                // would prevent. Without a lease, a process group is enough to contain the job.
-                let needs_host_pids = self.args.no_wait && deadline.until.is_none();
-                let containment = if needs_host_pids { Containment::Group } else { containment };
-                ProcessTree::start(spec, containment).context("cannot start the command")?
-            }
-        };
+        // A `--no-wait` job often signals a service on its host, which a PID namespace would prevent.
+        // Without a lease, a process group is enough to contain the job.
+        let needs_host_pids = self.args.no_wait && deadline.until.is_none();
+        let containment = if needs_host_pids { Containment::Group } else { containment };
+        let processes = ProcessTree::start(spec, containment).context("cannot start the command")?;
 
         self.job = Some(RunningJob {
             processes,
             deadline,
             token,
             started_at: now,
-            signalled_at: None,
+            was_signalled: false,
             stopping_since: None,
             is_killed: false,
             away_since: None,
@@ -333,27 +296,20 @@ impl CommandSupervisor<'_> {
     /// Returns the exit code for a command that has ended, and reports one that has failed to
     /// start.
     fn finish_job(&mut self, exit: CommandExit, now: Time) -> ExitCode {
-        self.forward_progress();
         let Some(job) = self.job.take() else { return exit_code(exit) };
 
-        // Normally, a job that this process has stopped means that the item was lost. But this
-        // process also stops the prerequisites after a signal, and that is no loss.
-        let was_told_to_stop = job.signalled_at.is_some() && self.prerequisites.is_some();
-        if job.stopping_since.is_some() && !was_told_to_stop {
+        if job.stopping_since.is_some() {
             return ExitCode::from(EXIT_ITEM_LOST);
         }
 
-        // If the command has ended by itself, lift the fence, so that the data left in its sockets
-        // is still sent. Otherwise the fence stays in effect.
-        if let Some(fence) = self.egress_fence.take()
-            && job.stopping_since.is_none()
-        {
+        // The command has ended by itself, so the data left in its sockets may still be sent.
+        if let Some(fence) = self.egress_fence.take() {
             fence.end();
         }
 
         // A worker is a command that is meant to keep running. If it fails at its start, tell the
         // daemon.
-        let is_worker = !self.args.no_wait && self.prerequisites.is_none() && job.signalled_at.is_none();
+        let is_worker = !self.args.no_wait && !job.was_signalled;
         if is_worker
             && exit != CommandExit::Code(0)
             && now.since(job.started_at) < STARTUP_PERIOD
@@ -362,22 +318,6 @@ impl CommandSupervisor<'_> {
             connection.report(&format!("failed the command {exit} right after its start"));
         }
         exit_code(exit)
-    }
-
-    /// While no job runs, retries stopping the prerequisites that an earlier `flip run` has left
-    /// running. Returns the exit code if SIGTERM interrupted that.
-    fn retry_stopping_leftovers(&mut self) -> Result<Option<ExitCode>> {
-        if self.job.is_some() {
-            return Ok(None);
-        }
-        let (Some(prerequisites), Some(connection)) = (&mut self.prerequisites, &mut self.connection) else {
-            return Ok(None);
-        };
-
-        if prerequisites.undo_leftovers(self.args.grace)? {
-            connection.report(&prerequisites.cleanup_report());
-        }
-        Ok(prerequisites.got_sigterm().then(|| signal_exit_code(supervisor::SIGTERM)))
     }
 
     /// With `--no-wait`: returns the exit code once it is clear that the command will not run here.
@@ -395,16 +335,6 @@ impl CommandSupervisor<'_> {
             RemoteHolderStatus::Unheld(why) => {
                 self.log(&format!("{why}, so the command was not run: see `flip why`"));
                 Some(ExitCode::from(EXIT_INTERNAL_ERROR))
-            }
-        }
-    }
-
-    /// Forwards the progress of the prerequisites to the daemon.
-    fn forward_progress(&mut self) {
-        let Some(prerequisites) = &mut self.prerequisites else { return };
-        for line in prerequisites.read_progress() {
-            if let Some(connection) = &mut self.connection {
-                connection.report(&line);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The parts of a status that only the daemon has, and that older daemons lack.
+//! The parts of a status that only the daemon has.
 
 use flip_core::config::ItemMode;
 use flip_core::status::ItemStatus;

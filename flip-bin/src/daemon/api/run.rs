@@ -15,16 +15,7 @@
 //! The client sends `gone` when its command has exited. If the connection closes without that, the
 //! command counts as running until the last `until_ns`.
 //!
-//! With `first=true`, the client runs the prerequisites of an address, which must succeed before
-//! the address is added. Then the event `first` lists the commands before `here`, and the client
-//! also sends progress lines:
-//!
-//! ```text
-//!  starts COMMAND    failed REASON    ready    stuck REASON    clean
-//! ```
-//!
-//! `stuck` means that a `stop` command fails, so its service may still be running. `clean` revokes
-//! that. A client without `first` sends only `failed`, if its command fails right after the start.
+//! If its command fails right after the start, the client sends the line `failed REASON`.
 
 use std::time::Duration;
 
@@ -35,7 +26,7 @@ use axum::{Extension, extract::Request};
 use flip_core::Time;
 use flip_core::internal::lease::LeaseStatus;
 use flip_systems::internal::clock;
-use flip_systems::run::{CommandHandle, CommandRegistration, PrerequisiteProgress};
+use flip_systems::run::{CommandHandle, CommandRegistration};
 use http_body_util::BodyExt as _;
 
 use super::error::{ApiError, ApiResult};
@@ -71,12 +62,10 @@ pub async fn run(
         *permit = None;
     }
 
-    let progress = if query.ready { PrerequisiteProgress::Ready } else { PrerequisiteProgress::Waits };
     let registration = CommandRegistration {
         grace: Duration::from_millis(query.grace_ms),
         runs: query.runs,
         until: query.until_ns.map(Time::from_nanos),
-        first: query.first.then_some(progress),
     };
 
     // The node refuses a name that it cannot resolve to an item, and that refusal becomes a 404.
@@ -92,18 +81,8 @@ pub async fn run(
 /// Streams the lease status to a client until its command has exited or it disconnects.
 async fn stream_lease_status(mut command: CommandHandle, query: RunQuery, writer: SseWriter, body: Body) {
     let mut reports = RunReportReader { body, buffer: Vec::new() };
-    let mut must_send_prerequisites = command.first().is_some();
     let mut status = command.now();
     loop {
-        if must_send_prerequisites && matches!(status, LeaseStatus::Here(_)) {
-            must_send_prerequisites = false;
-            // Read the commands again: the config may have changed while the client waited.
-            let Ok(data) = serde_json::to_string(&command.first().as_deref()) else { return };
-            if writer.send(None, Some("first"), &data).await.is_err() {
-                return;
-            }
-        }
-
         let Ok(event) = lease_event(status, &command, &query) else { return };
         match send_and_wait(&event, &writer, &mut command, &mut reports).await {
             StreamStep::NextStatus(next) => status = next,
@@ -148,7 +127,7 @@ enum StreamStep {
     Closed,
 }
 
-/// Sends an event and waits for the next status. Passes the client's progress to the node
+/// Sends an event and waits for the next status. Passes the client's reports to the node
 /// meanwhile.
 async fn send_and_wait(
     event: &LeaseEvent,
@@ -173,7 +152,7 @@ async fn send_and_wait(
         };
 
         match report {
-            Some(RunReport::Progress(progress)) => command.report(progress),
+            Some(RunReport::Failed(why)) => command.report_failure(why),
             Some(RunReport::Exited) => return StreamStep::CommandExited,
             None => return StreamStep::Closed,
         }
@@ -189,7 +168,7 @@ struct RunReportReader {
 #[derive(Debug, PartialEq, Eq)]
 enum RunReport {
     Exited,
-    Progress(PrerequisiteProgress),
+    Failed(String),
 }
 
 impl RunReportReader {
@@ -202,7 +181,8 @@ impl RunReportReader {
             }
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.buffer.drain(..=end).collect();
-                return parse_progress(&String::from_utf8_lossy(&line[..end])).map(RunReport::Progress);
+                let line = String::from_utf8_lossy(&line[..end]);
+                return line.strip_prefix("failed ").map(|why| RunReport::Failed(why.to_owned()));
             }
             let data = self.body.frame().await?.ok()?.into_data().ok()?;
             self.buffer.extend_from_slice(&data);
@@ -210,16 +190,5 @@ impl RunReportReader {
                 return None;
             }
         }
-    }
-}
-
-fn parse_progress(line: &str) -> Option<PrerequisiteProgress> {
-    match line.split_once(' ') {
-        None if line == "ready" => Some(PrerequisiteProgress::Ready),
-        None if line == "clean" => Some(PrerequisiteProgress::Clean),
-        Some(("starts", what)) => Some(PrerequisiteProgress::Starts(what.to_owned())),
-        Some(("failed", why)) => Some(PrerequisiteProgress::Failed(why.to_owned())),
-        Some(("stuck", why)) => Some(PrerequisiteProgress::Stuck(why.to_owned())),
-        _ => None,
     }
 }

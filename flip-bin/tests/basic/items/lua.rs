@@ -118,26 +118,6 @@ fn the_lua_example_shards_and_replicates() {
     assert!(example.files("a").is_empty() && example.files("b").is_empty());
 }
 
-#[test]
-#[ignore = "system"]
-fn the_cron_leader_moves() {
-    let mut example = Example::new("cron-leader", "/tmp/flip-cron", 3);
-    example.by_hand(
-        "cron-leader",
-        "/tmp/flip-cron",
-        &[["cron", "alive", "marker"], ["cron", "down", "marker"]],
-    );
-    example.start(3);
-    let leaders = |example: &Example| -> Vec<_> {
-        ["a", "b", "c"].into_iter().filter(|id| example.files(id).contains("marker")).collect()
-    };
-    assert_eq!(leaders(&example), ["a"]);
-    example.local.kill(0).unwrap();
-    wait("only another leads", || matches!(leaders(&example)[..], ["b" | "c"]));
-    example.local.start(0).unwrap();
-    wait("one leads again", || leaders(&example).len() == 1);
-}
-
 /// Starts `a`, `b` and the arbiter `c`, whose hooks and plugins are these scripts.
 fn cluster(scripts: &[(&str, &str)], extra: Value) -> (tempfile::TempDir, Local) {
     let dir = tempfile::tempdir().unwrap();

@@ -16,7 +16,7 @@ const VOTER: usize = 2;
 fn started() -> Cluster {
     let mut spec = ClusterSpec::new(2, 1, "balanced");
     spec.arbiters = 1;
-    let mut config = spec.config();
+    let config = spec.config();
 
     let mut cluster = Cluster::prepare(spec, flip()).unwrap();
     cluster.set_config(&config).unwrap();

@@ -3,7 +3,6 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
-use std::process::Stdio;
 
 use flip_core::config::reference::{Values, sections};
 use flip_tests::lab::{Lab, Who};
@@ -229,7 +228,6 @@ fn search_for_secrets() {
         local.start_with(n, &dir.join(format!("{n}.json")), &["--id", &name(n)]).unwrap();
     }
     local.until_all(3, TIMEOUT, |status| status.has_quorum);
-    let mut run = local.command_about(0, &["run", "share"]).stderr(Stdio::null()).spawn().unwrap();
     let admin = |n: usize, method: &str, path: &str, body: Option<&str>| {
         exchange(by_socket(&dir.join(name(n)).join("flip.sock")), &request(method, path, &[], body))
     };
@@ -244,7 +242,6 @@ fn search_for_secrets() {
     let events = "/v1/events?from=0&follow=false";
     let shown = [
         (0, events, "found an invalid `url`".to_owned()),
-        (0, events, "first[0].start: false …".to_owned()),
         (0, events, planted("systems-alive")),
         (0, events, planted("systems-config")),
         (0, "/v1/status", format!("it starts with \\\"{MARK}")),
@@ -254,14 +251,10 @@ fn search_for_secrets() {
         (2, "/v1/why/standby", MARK.to_owned()),
         (2, events, "standby is on a, with no standby (b: health check fails: /".to_owned()),
     ];
-    let found = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        for (n, path, text) in &shown {
-            let answer = || admin(*n, "GET", path, None).body;
-            until(&format!("{text} in {path}"), TIMEOUT, answer, || answer().contains(text));
-        }
-    }));
-    let _ = (run.kill(), run.wait());
-    found.unwrap();
+    for (n, path, text) in &shown {
+        let answer = || admin(*n, "GET", path, None).body;
+        until(&format!("{text} in {path}"), TIMEOUT, answer, || answer().contains(text));
+    }
 
     let ip = admin(0, "GET", "/ips", None).json()["ips"][0]["id"].as_str().unwrap().to_owned();
     let mut leaks = Vec::new();

@@ -135,11 +135,7 @@ fn lists_reasons_plans_events_and_metrics_for_people_and_programs() {
     let (sender, inbox) = channel();
     let out = BufReader::new(follow.stdout.take().unwrap());
     std::thread::spawn(move || out.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
-    let evicted = said(&local, 0, &["evict", "e"]);
-    assert!(
-        evicted.contains("e is drained") && evicted.contains("e is up: its items are moving"),
-        "{evicted}"
-    );
+    said(&local, 0, &["drain", "e", "--no-wait"]);
     let end = Instant::now() + TIMEOUT;
     let mut seq = last;
     loop {
@@ -165,7 +161,7 @@ fn lists_reasons_plans_events_and_metrics_for_people_and_programs() {
     // A number from an earlier life is larger than any of this life.
     let other = said(&local, 0, &["events", "--from", "99999999"]);
     assert!(other.starts_with("(the daemon has restarted: showing"), "{other}");
-    local.flip(0, &["evict", "z"]).exits(1);
+    local.flip(0, &["drain", "z"]).exits(1);
 
     let metrics = said(&local, 0, &["metrics"]);
     assert!(
@@ -173,13 +169,12 @@ fn lists_reasons_plans_events_and_metrics_for_people_and_programs() {
         "{metrics}"
     );
 
-    // Without a quorum no server is declared down, and the command says so.
+    // Without a quorum no server is declared down.
     for n in [1, 2, 3] {
         local.kill(n).unwrap();
     }
     let lost = local.watch(0).unwrap().until(TIMEOUT, |status| !status.has_quorum).unwrap();
-    let gone = lost.members.iter().find(|member| member.state == MemberState::Suspect).unwrap();
-    local.flip(0, &["evict", &gone.id]).exits(3).warns("may be a network partition");
+    assert!(lost.members.iter().any(|member| member.state == MemberState::Suspect));
     let out = local.flip(1, &["members"]);
     assert_eq!((out.code, out.stderr.lines().count()), (Some(2), 1), "a killed daemon");
 }

@@ -100,23 +100,6 @@ fn only_root_can_give_a_system_the_context_of_the_host() {
 
 #[test]
 #[ignore = "interop"]
-fn the_context_of_the_host_also_runs_the_commands_of_first() {
-    let lab = Lab::new(1).unwrap();
-    let first = json!([{ "start": "mount -t tmpfs disk /srv", "stop": "umount /srv" }]);
-    let item = json!({ "name": "shop", "ip": vip(0), "first": first });
-    let system = json!({
-        "alive": "ip_up", "down": "ip_down", "context": "host", "config": { "interface": "eth0" }, "data": [item],
-    });
-    let machine = machine_with(&lab, &system);
-    machine.type_in("systemctl enable flip-host@db; systemctl start flip").unwrap();
-    wait(&machine, "mountpoint /srv && flip holds shop");
-
-    machine.type_in("flip item remove db shop").unwrap();
-    wait(&machine, "! mountpoint /srv && systemctl is-active flip-run@shop | grep -x -e inactive -e failed");
-}
-
-#[test]
-#[ignore = "interop"]
 fn a_unit_starts_after_its_address_and_is_killed_before_its_lease_ends() {
     let lab = Lab::new(1).unwrap();
     let item = json!({ "name": "shop", "group": [{ "ip": vip(0) }, { "unit": "stubborn" }] });

@@ -88,15 +88,14 @@ fn the_drop_ins_last_from_the_start_of_the_daemon_to_the_removal_of_the_package(
     one.type_in(CANNOT_START).unwrap();
     one.type_in("! systemctl is-active flip && systemctl start flip").unwrap();
 
-    // The package of 0.1.4 does this when it is replaced.
+    // The daemon restores a drop-in that somebody has deleted.
     one.type_in(&format!("rm {DROP_IN}; systemctl daemon-reload")).unwrap();
     wait(&format!("systemctl show --property DropInPaths job | grep {DROP_IN}"));
     one.type_in(CANNOT_START).unwrap();
 
     // Unlike a server, this machine has a mount there, and may have a container's ban on stopping services.
     one.type_in("umount --lazy /var/lib/flip; rm --force /usr/sbin/policy-rc.d").unwrap();
-    one.type_in("systemctl enable --now flip-run@job; dpkg --purge flip-cluster").unwrap();
-    one.type_in("! systemctl list-units --state active,activating | grep flip-run@").unwrap();
+    one.type_in("dpkg --purge flip-cluster").unwrap();
     assert_eq!(one.type_in("find /etc/systemd/system -name 'flip*'").unwrap(), "");
     one.type_in("systemctl start job; systemctl is-active job").unwrap();
 }

@@ -2,7 +2,6 @@
 
 mod checks;
 mod drain;
-mod first;
 mod guard;
 mod observe;
 mod policies;

@@ -62,7 +62,7 @@ impl LoadedFile {
         // its own file win against the cluster's base.
         let after_others = catalog.latest_claimed_base_time().map_or(0, |since| since.saturating_add(1));
         let since = catalog.loaded_file().map_or(generation.max(after_others), |loaded| loaded.since);
-        Self { file, base, since, is_fresh: !catalog.is_inherited }
+        Self { file, base, since, is_fresh: catalog.is_fresh() }
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -89,6 +89,15 @@ impl Catalog {
     /// Returns the file that this server has merged into this catalog last.
     pub(crate) fn loaded_file(&self) -> Option<&LoadedFile> {
         self.own_files.loaded.as_ref().filter(|loaded| !loaded.was_merged_into_other_base(self.file()))
+    }
+
+    /// Returns whether no earlier release has run this catalog here.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_fresh(&self) -> bool {
+        // A migrated catalog looks the same in both cases, so only the record can tell.
+        let was_fresh = self.loaded_file().is_some_and(|loaded| loaded.is_fresh);
+        !self.is_inherited || (was_fresh && !self.needs_migration())
     }
 
     /// Adds the content of the state dir's file `loaded`. A damaged one counts as none, so all keys

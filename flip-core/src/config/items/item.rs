@@ -62,7 +62,7 @@ pub struct ItemSpec {
     pub global: bool,
     /// Its whole entry, as settings for its hooks, if that is an object with more than a name.
     pub own: Option<serde_json::Map<String, serde_json::Value>>,
-    /// The commands to run before its addresses are added (`first`), in an `ip` system.
+    /// The commands under `first`, which stored configs may have. Such an item is not served.
     pub first: Arc<[StartStopCommands]>,
     /// Its addresses, in an `ip` or `services` system.
     pub ip: Option<IpItem>,
@@ -82,7 +82,7 @@ pub enum ItemProperty {
     Sticky,
     /// It has `prefer`, `servers` or `apart`.
     Constrained,
-    /// It has addresses, or commands that run before those.
+    /// It has addresses.
     Addressed,
     /// The catalog names its home.
     Homed,
@@ -134,7 +134,7 @@ impl Item {
             ItemProperty::Checked => !self.checks.is_empty(),
             ItemProperty::Sticky => self.policy.failback != Failback::Auto || self.stay.is_some(),
             ItemProperty::Constrained => self.prefer.is_some() || self.placing.is_some(),
-            ItemProperty::Addressed => self.ip.is_some() || !self.first.is_empty(),
+            ItemProperty::Addressed => self.ip.is_some(),
             ItemProperty::Homed => self.home.is_some(),
             ItemProperty::Notifying => self.notify.is_some(),
             ItemProperty::Retired => self.retired,
@@ -167,6 +167,13 @@ impl ItemSpec {
     #[must_use]
     pub fn has_own_mac(&self) -> bool {
         ip::has_own_mac(self.ip.as_ref())
+    }
+
+    /// Returns why no server of this release may bring it up, if it has a key that is only stored.
+    #[must_use]
+    pub fn unsupported_key(&self) -> Option<&'static str> {
+        (!self.first.is_empty())
+            .then_some("`first` is no longer run: `flip check` prints the item as a service")
     }
 
     /// Returns whether the config lets a server of the item's system hold it.

@@ -35,14 +35,12 @@ pub(super) const RUNS_SERVICES: &str = "runs_services";
 pub(super) const NEEDS_HOST: &str = "needs_host";
 /// Its items are lists of resources, and its `alive` applies a change of that list.
 pub(super) const RUNS_GROUPS: &str = "runs_groups";
-/// flip itself adds the addresses of its items, when the script asks for that.
-pub(super) const GETS_ADDRESSES: &str = "gets_addresses";
 /// No script sets this flag itself. It has it if it lists its `settings`, and none of flip's own
 /// keys of an item is among them.
 pub const DECLARES_SETTINGS: &str = "declares_settings";
 /// The flags by which a script changes the defaults of its system. The caller of the loader lists
 /// those that a script sets among its functions.
-pub const SCRIPT_FLAGS: [&str; 4] = [RUNS_SERVICES, NEEDS_HOST, RUNS_GROUPS, GETS_ADDRESSES];
+pub const SCRIPT_FLAGS: [&str; 3] = [RUNS_SERVICES, NEEDS_HOST, RUNS_GROUPS];
 
 /// The permissions of scripts, and the plugins to run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

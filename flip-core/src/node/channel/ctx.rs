@@ -261,13 +261,6 @@ impl Ctx {
         self.released_by_kernel(at) || self.config.item_at(at).ip.is_some()
     }
 
-    /// Returns whether part of an item keeps running here if its `down` hook fails. The kernel
-    /// removes an expired address by itself. But it does not stop the services that were started
-    /// for the address by the commands under the config key `first`.
-    pub(crate) fn needs_down_hook(&self, at: ItemRef) -> bool {
-        !self.released_by_kernel(at) || !self.config.item_at(at).first.is_empty()
-    }
-
     /// Returns whether an item can be announced to the neighbours on the network. That is false
     /// only if all its addresses are on the loopback interface.
     pub(crate) fn has_neighbours(&self, at: ItemRef) -> bool {

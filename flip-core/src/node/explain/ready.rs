@@ -42,7 +42,7 @@ impl Observer<'_> {
     ///
     /// 1. It knows the state of every server.
     /// 2. It has merged its config file, and has acquired or tried the addresses that are initially
-    ///    assigned to it. It does not wait for items that scripts, programs or `first` bring up,
+    ///    assigned to it. It does not wait for items that scripts or programs bring up,
     ///    because those may be services that wait for this start.
     ///
     /// Both conditions have a time limit: a cluster in which no other server runs must not keep a
@@ -65,11 +65,11 @@ impl Observer<'_> {
     }
 
     /// Returns whether the first placement is complete for the plain addresses: the items that the
-    /// kernel releases by itself, and that have no commands to run before them (the key `first`).
+    /// kernel releases by itself.
     fn addresses_settled(&self) -> bool {
         let is_plain_address = |at: ItemRef| {
             let system = &self.base.cx.config.systems[at.system];
-            system.release == ReleaseMechanism::Kernel && system.items[at.item].first.is_empty()
+            system.release == ReleaseMechanism::Kernel
         };
         !self.items.assignment.is_pending() && self.items.table.is_settled(is_plain_address)
     }

@@ -134,10 +134,9 @@ impl Observer<'_> {
         let cx = &self.base.cx;
         let from = cx.server_name(holder);
         let to = self.server_names(successors.iter().copied());
-        // An item that needs a lease, or has commands that prepare its server (the key `first`),
-        // must be released before its successor takes it. Any other item stays until a successor
-        // has it (`Handover`), and then until the move has been announced (`Lingers`).
-        let releases_first = !cx.config.item_at(at).first.is_empty() || self.base.needs_lease(at);
+        // An item that needs a lease must be released before its successor takes it. Any other
+        // item stays until a successor has it (`Handover`), and then until the move has been announced (`Lingers`).
+        let releases_first = self.base.needs_lease(at);
 
         // Other servers do not report what they wait for.
         let local_wait =
@@ -203,9 +202,6 @@ impl Observer<'_> {
             AcquireBlocker::MissingFlags(holder) => WaitReason::CatchingUp { holder: cx.server_name(holder) },
             AcquireBlocker::NotProvenBetter(holder) => {
                 WaitReason::Rechecking { holder: cx.server_name(holder) }
-            }
-            AcquireBlocker::ServiceStillRunning(holder) => {
-                WaitReason::Releasing { from: cx.server_name(holder) }
             }
             AcquireBlocker::Probe(_) => self.probe_wait_reason(at, now)?,
             AcquireBlocker::FirstHome { deadline } => {

@@ -139,6 +139,7 @@ impl Replica {
             ));
         }
 
+        validation::check_no_new_first(present, wanted)?;
         if let Some(why) = secrets_in_arguments(wanted).difference(&secrets_in_arguments(present)).next() {
             return Err(format!("nothing was changed: {why}"));
         }

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use crate::config::ItemProperty;
 use crate::config::scripts::ScriptRules;
 use crate::config::{Config, Item, System};
 use crate::node::replica::ReplicaManager;
@@ -72,4 +73,20 @@ fn needs_validation(before: &System, after: &System) -> bool {
 fn is_same_for_scripts(old: &Item, new: &Item) -> bool {
     // `own` has the settings of the item itself, as opposed to those of its system.
     old.name == new.name && old.own == new.own && old.ip == new.ip
+}
+
+/// Refuses a change that gives an item the key `first`, which is only kept where it is stored.
+pub(super) fn check_no_new_first(present: &Config, wanted: &Config) -> Result<(), String> {
+    let with_first = |config: &Config| -> Vec<_> {
+        let addressed = config.items_with(ItemProperty::Addressed).map(|at| config.item_at(at));
+        addressed.filter(|item| !item.first.is_empty()).map(|item| (item.id, item.name.clone())).collect()
+    };
+
+    let known = with_first(present);
+    match with_first(wanted).into_iter().find(|item| !known.contains(item)) {
+        Some((_, name)) => {
+            Err(format!("nothing was changed: {name} has `first`, which is no longer run; make it a service"))
+        }
+        None => Ok(()),
+    }
 }

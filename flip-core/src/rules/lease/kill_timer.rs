@@ -28,7 +28,7 @@ pub enum LeaseStatus {
     Unknown,
     /// The item is not here.
     Away,
-    /// The item is being brought up. Its `first` commands may run.
+    /// The item is being brought up.
     Coming(Deadline),
     /// The item is here.
     Here(Deadline),

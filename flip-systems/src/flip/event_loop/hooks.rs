@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 
 use super::EventLoop;
 use crate::linux::clock;
-use crate::run::commands::PrerequisiteStop;
+use crate::system::HookFuture;
 use crate::system::delay;
 use crate::system::token::with_token;
 
@@ -47,7 +47,7 @@ pub(super) struct RunningHook {
 }
 
 impl EventLoop {
-    /// Starts a hook, together with the steps that the item's commands need before and after it.
+    /// Starts a hook, which for `down` waits for the item's commands.
     pub(super) fn run_hook(&mut self, node: &Node, call: HookCall) {
         let hook = call.id;
         let is_lease_lost = call.reason == Reason::LeaseLost;
@@ -58,22 +58,23 @@ impl EventLoop {
         let (cancel, cancelled) = oneshot::channel();
         self.running_hooks.insert(hook, RunningHook { cancel, timeout: call.timeout });
 
-        // These calls tell the `flip run` processes at once to stop or to start. Their futures only
-        // wait for the result.
+        // This tells the `flip run` processes at once to stop. The future only waits for that.
         let commands_stopped = match call.action {
             HookAction::Down => Some(self.commands.stop_commands(item)),
             HookAction::Alive | HookAction::Announce => None,
         };
-        let prerequisites_ready = self.commands.start_prerequisites_for(item, &call);
 
-        let prerequisite_stop = self.commands.prerequisite_stop_for(item, &call);
         let token = self.issue_hook_token(node, item, system.release);
-        let system_hook =
-            Box::pin(with_token(token, self.systems.run_after(call.clone(), prerequisites_ready)));
+        // As a last resort, an item is also given to a server that is unfit for it.
+        let refusal =
+            system.items[call.item.item].unsupported_key().filter(|_| call.action == HookAction::Alive);
+        let system_hook: HookFuture = match refusal {
+            Some(why) => Box::pin(std::future::ready(Err(why.to_owned()))),
+            None => Box::pin(with_token(token, self.systems.run(call.clone()))),
+        };
         let steps = HookSteps {
             commands_stopped,
             system_hook: self.program.wrap_hook(node, &call, system_hook),
-            prerequisite_stop,
             is_lease_lost,
         };
         self.spawn_hook(hook, run_unless_cancelled(steps.run(), cancelled));
@@ -146,41 +147,27 @@ impl EventLoop {
 struct HookSteps<C, H> {
     /// For `down`: completes when no command of the item can run any more.
     commands_stopped: Option<C>,
-    /// The call of the system. For `alive`, it first waits until the prerequisites are ready.
+    /// The call of the system.
     system_hook: H,
-    /// For `down` of an item with prerequisites.
-    prerequisite_stop: Option<PrerequisiteStop>,
     /// True if the item goes down because this server's lease on it is running out.
     is_lease_lost: bool,
 }
 
 impl<C: Future<Output = ()>, H: Future<Output = HookResult>> HookSteps<C, H> {
     async fn run(self) -> HookResult {
-        let remaining_steps = run_then_stop_prerequisites(self.system_hook, self.prerequisite_stop);
-
         match self.commands_stopped {
-            None => remaining_steps.await,
+            None => self.system_hook.await,
             // There is no time to wait for the commands, so `down` runs while they stop. They are
             // killed when the lease expires.
             Some(commands_stopped) if self.is_lease_lost => {
-                let ((), result) = tokio::join!(commands_stopped, remaining_steps);
+                let ((), result) = tokio::join!(commands_stopped, self.system_hook);
                 result
             }
             Some(commands_stopped) => {
                 commands_stopped.await;
-                remaining_steps.await
+                self.system_hook.await
             }
         }
-    }
-}
-
-async fn run_then_stop_prerequisites(
-    system_hook: impl Future<Output = HookResult>,
-    stop: Option<PrerequisiteStop>,
-) -> HookResult {
-    match stop {
-        Some(stop) => stop.after(system_hook).await,
-        None => system_hook.await,
     }
 }
 

@@ -1,8 +1,8 @@
 //! Keeps a system's items off this server while its hooks cannot run: they need to leave the
-//! sandbox and root has not allowed that, or their script is incomplete. Otherwise `alive` would
-//! fail, then `down` too, and the item would be unclean.
+//! sandbox and root has not allowed that, their script is incomplete, or they have `first`.
+//! Otherwise `alive` would fail, then `down` too, and the item would be unclean.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flip_core::Input;
@@ -28,6 +28,8 @@ pub(super) struct HostAccess {
     script_problems: BTreeMap<String, String>,
     /// The problems of the links of services, which the node gets by the same report.
     link_problems: BTreeMap<ItemId, String>,
+    /// The items that were reported for their `first`.
+    unsupported: BTreeSet<ItemId>,
 }
 
 impl HostAccess {
@@ -42,10 +44,10 @@ impl HostAccess {
         at: ItemRef,
         problem: Option<String>,
     ) -> Option<String> {
-        let Some(system) = config.systems.get(at.system).filter(|system| system.hooks.gets_addresses) else {
-            return problem;
-        };
-        let item = &system.items[at.item];
+        let Some(system) = config.systems.get(at.system) else { return problem };
+        let is_tracked = |item: &&Item| system.hooks.runs_groups || item.unsupported_key().is_some();
+        let Some(item) = system.items.get(at.item).filter(is_tracked) else { return problem };
+
         match problem {
             Some(problem) => self.link_problems.insert(item.id, problem),
             None => self.link_problems.remove(&item.id),
@@ -54,6 +56,9 @@ impl HostAccess {
     }
 
     fn problem(&self, system: &System, item: &Item) -> Option<String> {
+        if let Some(why) = item.unsupported_key() {
+            return Some(why.to_owned());
+        }
         let of_host = self.problems.get(&system.name).filter(|_| system.needs_host(item));
         of_host.or_else(|| item.ip.as_ref().and(self.link_problems.get(&item.id))).cloned()
     }
@@ -80,6 +85,18 @@ impl EventLoop {
                 reports.push(Input::Serves { system: spec.name.clone(), fault });
             }
             access.script_problems.extend(of_script.map(|problem| (spec.name.clone(), problem)));
+
+            let may_have_first = is_new_config && spec.release == ReleaseMechanism::Kernel && !spec.is_run();
+            for (item, entry) in spec.items.iter().enumerate().take_while(|_| may_have_first) {
+                let was_unsupported = access.unsupported.remove(&entry.id);
+                access.unsupported.extend(entry.unsupported_key().map(|_| entry.id));
+                if was_unsupported || entry.unsupported_key().is_some() {
+                    reports.push(Input::Usable {
+                        item: ItemRef { system, item },
+                        trouble: access.problem(spec, entry),
+                    });
+                }
+            }
 
             let needs_hooks = spec.release == ReleaseMechanism::Hook && !spec.trial;
             let needs_host = needs_hooks && spec.items.iter().any(|item| spec.needs_host(item));

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::catalog::MergeScope;
-use flip_core::hint::shell_quote;
 use flip_core::internal::{ChangeMode, ChangeOptions, CommandFailure, ItemAction};
 use flip_core::record::Record;
 use flip_core::status::Status;
@@ -81,33 +80,14 @@ impl EventLoop {
         self.inbox.history.push(record);
     }
 
-    /// Registers a process of `flip run` for an item. It either runs a command of the user, or is
-    /// the runner of the item's prerequisites.
+    /// Registers a process of `flip run` for an item.
     pub(in crate::flip) fn register_command(
         &mut self,
         node: &Node,
         item: &str,
         registration: CommandRegistration,
     ) -> Result<CommandHandle, String> {
-        // systemd passes the instance of `flip-run@shop-db` as `shop/db`, so the name is tried with
-        // dashes too. The error is that for the name as given.
-        let id = node.find(item).or_else(|why| node.find(&item.replace('/', "-")).map_err(|_| why))?;
-
-        let is_runner = registration.first.is_some();
-        if is_runner {
-            let quoted = shell_quote(item);
-            if !self.commands.has_prerequisites(id) {
-                return Err(format!(
-                    "`first` is not set for {item}: specify a command, as in `flip run {quoted} -- COMMAND`"
-                ));
-            }
-            // A second runner would start the commands twice. The exception is a runner whose
-            // commands run already, because the daemon allowed them before its restart.
-            if !registration.runs && self.commands.has_runner(id) {
-                return Err(format!("`flip run {quoted}` is already running on this server"));
-            }
-        }
-        Ok(self.commands.register(id, registration))
+        Ok(self.commands.register(node.find(item)?, registration))
     }
 
     /// Resets the TCP connections that `server` still serves for addresses that have moved away.

@@ -73,7 +73,7 @@ impl EventLoop {
     }
 
     fn position_of(&self, id: ItemId) -> Option<ItemRef> {
-        let mut services = self.config.systems.iter().enumerate().filter(|(_, it)| it.hooks.gets_addresses);
+        let mut services = self.config.systems.iter().enumerate().filter(|(_, it)| it.hooks.runs_groups);
         services.find_map(|(system, spec)| {
             Some(ItemRef { system, item: spec.items.iter().position(|item| item.id == id)? })
         })
@@ -82,7 +82,7 @@ impl EventLoop {
     /// Runs a check. If one of a service fails, the node first learns whether a unit is starting.
     pub(super) fn run_check(&self, call: CheckCall) {
         let system = call.check.system;
-        let service = call.check.item.filter(|_| self.config.systems[system].hooks.gets_addresses);
+        let service = call.check.item.filter(|_| self.config.systems[system].hooks.runs_groups);
         let look = service.map(|item| self.look(ItemRef { system, item }, None));
         // The node waits no longer than this margin for the result.
         let deadline = Instant::now() + call.timeout + limits::CHECK_TIMEOUT_MARGIN / 2;

@@ -77,8 +77,7 @@ pub(super) fn check_mode(path: &Path, metadata: &Metadata) -> Result<Option<Stri
     Ok(None)
 }
 
-/// Warns about a secret in a config that every user of this host can read. It is not an error,
-/// because earlier releases accepted such a config.
+/// Warns about a secret in a config that every user of this host can read.
 pub(super) fn exposed_secret_warning(path: &Path, source: &ConfigSource<'_>) -> Option<ConfigProblem> {
     let metadata = std::fs::metadata(path).ok()?;
     let mode = permission_bits(&metadata);

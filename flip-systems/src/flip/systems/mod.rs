@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use flip_core::id::ItemRef;
-use flip_core::{HookAction, HookCall, Lifetime, PostCall, RefreshCall};
+use flip_core::{HookAction, HookCall, PostCall, RefreshCall};
 use serde::de::DeserializeOwned;
 
 use self::table::SystemTable;
@@ -55,29 +55,14 @@ impl Systems {
     /// # Errors
     /// One line for the operator, for `Input::HookDone`.
     pub fn run(&self, call: HookCall) -> impl Future<Output = Result<(), String>> + Send + use<> {
-        let lifetime = std::future::ready(Ok(call.lifetime));
-        self.run_after(call, lifetime)
-    }
-
-    /// Like [`Systems::run`], but waits for `precondition` to succeed before the hook and its
-    /// timeout begin. That future yields the lifetime of the item, in place of `call.lifetime`.
-    pub(crate) fn run_after<F>(
-        &self,
-        call: HookCall,
-        precondition: F,
-    ) -> impl Future<Output = Result<(), String>> + Send + use<F>
-    where
-        F: Future<Output = Result<Lifetime, String>> + Send,
-    {
         let served = self.table.find(call.item);
         async move {
-            let lifetime = precondition.await?;
             let Some((instance, index)) = served else {
                 let ItemRef { system, item } = call.item;
                 return Err(format!("item {item} of system {system} does not exist on this server"));
             };
 
-            let context = Context { reason: call.reason, timeout: call.timeout, lifetime };
+            let context = Context { reason: call.reason, timeout: call.timeout, lifetime: call.lifetime };
             let (name, hook) = match call.action {
                 HookAction::Alive => ("alive", instance.alive(index, &context)),
                 HookAction::Down => ("down", instance.down(index, &context)),

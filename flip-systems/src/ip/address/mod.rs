@@ -106,8 +106,7 @@ pub(crate) fn marks(siblings: Option<usize>) -> RangeInclusive<u8> {
     }
 }
 
-/// The suffix of the label of flip's IPv4 addresses, on kernels without IFA_PROTO, and of those
-/// that older releases have left.
+/// The suffix of the label of flip's IPv4 addresses, on kernels without IFA_PROTO.
 const LABEL_SUFFIX: &str = ":flip";
 
 /// The longest label, in bytes: IFNAMSIZ without its terminating zero.
@@ -252,8 +251,7 @@ impl InterfaceAddress {
         let owner = match protocol {
             Some(found) if found == mark => AddressOwner::ThisDaemon,
             Some(found) if (PROTOCOL..PROTOCOL + MAX_MARKS).contains(&found) => AddressOwner::SiblingDaemon,
-            // No mark of flip was found, but the label is flip's: the kernel has no IFA_PROTO, or
-            // an older release added the address.
+            // No mark of flip was found, but the label is flip's: the kernel has no IFA_PROTO.
             Some(_) | None if has_flip_label => AddressOwner::ThisDaemon,
             Some(_) | None => AddressOwner::Host,
         };
@@ -350,7 +348,7 @@ mod tests {
         ] {
             assert_eq!(is_since_5_18(release), keeps, "{release}");
         }
-        // An address of an earlier release has only the label.
+        // On such a kernel, an address has only the label.
         let mut message = delete_request("192.0.2.7/32".parse().unwrap(), 3);
         message.attributes.push(AddressAttribute::Label("eth0:flip".to_owned()));
         assert_eq!(

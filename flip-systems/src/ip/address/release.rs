@@ -92,9 +92,6 @@ fn remove_addresses(
             }
             found_any = true;
 
-            // Without this sysctl, deleting a primary address would delete the secondary addresses
-            // of its network too.
-            super::removal::promote_secondaries(name);
             let deleted =
                 netlink.delete_address(address::delete_request(kernel_entry.net, kernel_entry.ifindex));
             let error = deleted.or_else(ignore_errors(&[libc::EADDRNOTAVAIL])).err();

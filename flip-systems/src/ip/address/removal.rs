@@ -7,17 +7,14 @@
 //! `item` is an index into `AddressState::items`.
 
 use std::collections::BTreeMap;
-use std::{fs, io};
+use std::io;
 
 use ipnet::IpNet;
-use netlink_packet_route::address::AddressMessage;
 use rustix::io::Errno;
 
 use super::lifetime::MAX_RETRY_ROUNDS;
 use super::plan::{self, PlanStep};
 use crate::ip::{AddressState, address};
-use crate::linux::interfaces::address_of;
-use crate::linux::netlink::MAX_ADDRESS_BATCH;
 use crate::linux::netlink_socket::ignore_errors;
 use crate::system::capability_missing;
 
@@ -181,66 +178,7 @@ impl AddressState {
 
     /// Deletes an address. It is no error if it does not exist.
     pub(crate) fn delete_address(&mut self, net: IpNet, ifindex: u32) -> io::Result<()> {
-        // flip adds IPv4 addresses as /32, but an earlier release added them with their prefix.
-        // Such an address may be the primary address of its network, and the kernel may delete the
-        // secondary addresses with it. If `promote_secondaries` cannot prevent that, the other
-        // addresses are saved here and restored afterwards.
-        let others = match (net, self.links.get(&ifindex)) {
-            (IpNet::V4(v4), Some(link)) if v4.prefix_len() < 32 && !promote_secondaries(&link.name) => {
-                self.other_ipv4_addresses(net, ifindex)
-            }
-            _ => Vec::new(),
-        };
-
         let deleted = self.netlink.delete_address(address::delete_request(net, ifindex));
-        if !others.is_empty() {
-            self.restore_addresses(others, ifindex);
-        }
         deleted.or_else(ignore_errors(&[libc::EADDRNOTAVAIL, libc::ENODEV]))
     }
-
-    /// Returns the other IPv4 addresses of a link, as the kernel has them.
-    fn other_ipv4_addresses(&mut self, net: IpNet, ifindex: u32) -> Vec<AddressMessage> {
-        let mut all = self.netlink.addresses().unwrap_or_default();
-        all.retain(|message| {
-            message.header.index == ifindex
-                && address_of(message).is_some_and(|other| other != net && other.addr().is_ipv4())
-        });
-        all
-    }
-
-    /// Restores those of these addresses that are no longer on the link.
-    fn restore_addresses(&mut self, mut addresses: Vec<AddressMessage>, ifindex: u32) {
-        let entries = self.netlink.addresses().unwrap_or_default();
-        let on_link: Vec<_> =
-            entries.iter().filter(|entry| entry.header.index == ifindex).map(address_of).collect();
-        addresses.retain(|message| !on_link.contains(&address_of(message)));
-
-        for messages in addresses.chunks(MAX_ADDRESS_BATCH) {
-            tracing::warn!(
-                addresses = messages.len(),
-                "removing an address caused the kernel to delete other addresses on this host: restoring them"
-            );
-            // If this fails, the next reading of the list shows it.
-            let _ = self.netlink.set_addresses(messages.to_vec());
-        }
-    }
-}
-
-/// Makes sure that deleting an address with a prefix does not delete the host's other addresses of
-/// that network, as Linux does by default if it was the first of them
-/// (Documentation/networking/ip-sysctl.rst, promote_secondaries). Returns false if the sysctl is
-/// off and cannot be switched on.
-pub(crate) fn promote_secondaries(interface: &str) -> bool {
-    let path = format!("/proc/sys/net/ipv4/conf/{interface}/promote_secondaries");
-    let is_off = fs::read_to_string(&path).is_ok_and(|text| text.trim() == "0");
-    if !is_off {
-        return true;
-    }
-
-    match fs::write(&path, "1") {
-        Ok(()) => tracing::info!("changed {path} to 1 to safely remove an address added by an older release"),
-        Err(error) => tracing::debug!(%error, "cannot set {path} to 1"),
-    }
-    fs::read_to_string(&path).is_ok_and(|text| text.trim() != "0")
 }

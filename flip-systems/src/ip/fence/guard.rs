@@ -5,8 +5,8 @@
 //! the addresses as soon as the deadline has passed.
 //!
 //! With nftables, the fence blocks such addresses anyway, so the guard acts only if the daemon has
-//! also died. The guard then deletes the fence too, because an older release of flip that is
-//! started next would not know the fence and would leave it in place. If a restarted daemon has
+//! also died. The guard then deletes the fence too, so that nothing of flip is left.
+//! If a restarted daemon has
 //! already built its own fence, the guard deletes nothing.
 //!
 //! ```text

@@ -21,5 +21,5 @@ local function single(name: string, config: Settings): Settings
   return spec
 end
 
-local script: Script = resource_group.script(keys, single, "services")
+local script: Script = resource_group.script(keys, single)
 return script

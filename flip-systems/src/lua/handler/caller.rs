@@ -173,7 +173,7 @@ impl ScriptCaller {
 
 /// Like [`item_arguments`], for the scripts under `alive` and `down` of a system, or under `via`.
 pub(in crate::lua) fn main_arguments(system: &System, item: &Item) -> Vec<Option<Map<String, Value>>> {
-    if system.hooks.gets_addresses { vec![item.own.clone()] } else { item_arguments(item) }
+    if system.hooks.runs_groups { vec![item.own.clone()] } else { item_arguments(item) }
 }
 
 /// Returns the argument `item` of each call that a hook makes for an item. An item with addresses

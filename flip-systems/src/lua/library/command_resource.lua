@@ -106,7 +106,7 @@ local function new(spec: Settings, context: any): any
 
   local function preflight(lacks: string)
     local results = test_programs()
-    for at, key in if context.is_services then KEYS else {} do
+    for at, key in KEYS do
       local result = results[at]
       -- An earlier resource may bring the program. An operator who knows that can overrule the test of an edit.
       local may_come = lacks == "anything" and (result == "out of sight" or flip.reason ~= "precheck")

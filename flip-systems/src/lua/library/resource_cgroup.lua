@@ -37,9 +37,6 @@ end
 
 -- Returns the `exec` for a resource's start.
 local function starter(context: any): Exec
-  if not context.is_services then
-    return context.exec
-  end
   return function(program, arguments, options)
     return context.exec("/bin/sh", { "-c", ENTER, name_of(context), program, table.unpack(arguments) }, options)
   end
@@ -52,7 +49,7 @@ end
 
 -- Ends what a resource's stop has left running, such as the workers of a master that has crashed.
 local function end_leftovers(context: any)
-  local is_planned = context.is_services and flip.reason ~= "lease_lost"
+  local is_planned = flip.reason ~= "lease_lost"
   local may_have_some = is_planned and context.start_result() ~= "not executed"
   if not may_have_some then
     return
@@ -82,7 +79,7 @@ end
 
 -- Calls a resource's stop with its timeout. When the lease is lost, nothing of the resource may outlast that.
 local function stop(context: any, attempt: (timeout: number) -> ())
-  if not context.is_services or flip.reason ~= "lease_lost" then
+  if flip.reason ~= "lease_lost" then
     return attempt(flip.time_left())
   end
 

@@ -61,7 +61,7 @@ type Resource = {
   preflight: ((lacks: Lack) -> ())?,
   announce: (() -> ())?,
 }
-type Group = { resources: { Resource }, new_resource: (Definition) -> Resource, is_services: boolean }
+type Group = { resources: { Resource }, new_resource: (Definition) -> Resource }
 
 -- By the key that selects each.
 local KINDS: { [string]: any } = {
@@ -133,9 +133,7 @@ local function change(resource: Resource, action: () -> (), during: string, afte
 end
 
 local function start_result(resource: Resource): StartResult?
-  local note = daemon.get(resource.note_key or resource.definition.id)
-  -- That is the note of 0.1.4 for an agent.
-  return if note == true then "running" else note
+  return daemon.get(resource.note_key or resource.definition.id)
 end
 
 local function set_start_result(resource: Resource, result: StartResult?)
@@ -273,7 +271,7 @@ local function alive(group: Group)
   while first <= #resources do
     local resource = resources[first]
     state = if resource.definition.name == restart then "failed" else settled_state(resource, not is_repair)
-    if state == "stopped" and resource.is_address and is_arrival and group.is_services then
+    if state == "stopped" and resource.is_address and is_arrival then
       -- What follows may have run before flip knew of it, and goes on without a restart.
       start(resource)
     elseif state ~= "running" then
@@ -293,7 +291,7 @@ local function alive(group: Group)
     end
   end
   -- After a crash or a failed start, `stop` removes pid files and the like.
-  if state == "failed" or is_repair or (group.is_services and start_result(resources[first])) then
+  if state == "failed" or is_repair or start_result(resources[first]) then
     stop(resources[first])
   end
 
@@ -422,7 +420,7 @@ local function announce(group: Group)
 end
 
 -- Returns the definitions of an item's resources, by their places in `specs`. No two have the same name.
-local function definitions_of(item: string, specs: { any }, config: Settings, is_services: boolean): { [number]: Definition }
+local function definitions_of(item: string, specs: { any }): { [number]: Definition }
   local definitions: { [number]: Definition } = {}
   local is_taken: { [string]: boolean } = {}
   local follows_address = false
@@ -431,12 +429,11 @@ local function definitions_of(item: string, specs: { any }, config: Settings, is
     local is_address = kind == address_resource
     local name = tostring(spec.name or kind.name_of(spec))
 
-    if is_address and is_services then
+    if is_address then
       -- flip has validated the addresses, which follow each other, and sees their changes itself.
       spec = if follows_address then nil else { ip = true }
     else
       check_keys(spec, kind)
-      spec = if is_address then { ip = spec.ip, interface = spec.interface or config.interface } else spec
     end
     follows_address = is_address
 
@@ -449,11 +446,8 @@ local function definitions_of(item: string, specs: { any }, config: Settings, is
   return definitions
 end
 
--- Returns a script. `single` describes the resource of an item without a `group`, from the settings in `keys`. The
--- variant "services" has real addresses, and runs agents and commands outside the sandbox.
-local function script(keys: { string }, single: (name: string, config: Settings) -> Settings, variant: string?): Script
-  local is_services = variant == "services"
-
+-- Returns a script. `single` describes the resource of an item without a `group`, from the settings in `keys`.
+local function script(keys: { string }, single: (name: string, config: Settings) -> Settings): Script
   local function group_of(item: string, config: Settings): Group
     local specs = config.group or { single(item, config) }
     if type(specs) ~= "table" or #specs == 0 then
@@ -471,15 +465,14 @@ local function script(keys: { string }, single: (name: string, config: Settings)
     end
 
     local function new_resource(definition: Definition): Resource
-      local exec = if is_services then daemon.exec else flip.exec
-      local context: any = { id = tostring(definition.id), is_services = is_services, exec = exec, config = config }
+      local context: any = { id = tostring(definition.id), exec = daemon.exec, config = config }
       local resource = kind_of(definition.spec).new(definition.spec, context)
       resource.definition = definition
       context.start_result = function() return start_result(resource) end
       return resource
     end
 
-    local definitions = definitions_of(item, specs, config, is_services)
+    local definitions = definitions_of(item, specs)
     local resources = {}
     for at = 1, #specs do
       if definitions[at] then
@@ -488,7 +481,7 @@ local function script(keys: { string }, single: (name: string, config: Settings)
         table.insert(resources, resource)
       end
     end
-    return { resources = resources, new_resource = new_resource, is_services = is_services }
+    return { resources = resources, new_resource = new_resource }
   end
 
   local function hook(action: (Group) -> ...any): Hook
@@ -520,9 +513,7 @@ local function script(keys: { string }, single: (name: string, config: Settings)
         return false, `item {item.name}: {group}`
       end
 
-      -- Released configs of the other variants may do this, on servers that their items do not share.
-      local resources: { Resource } = if is_services then group.resources else {}
-      for _, resource in resources do
+      for _, resource in group.resources :: { Resource } do
         local spec = resource.definition.spec
         local unit = if kind_of(spec) == systemd_unit then (string.gsub(spec.unit, "%.service$", "")) else nil
         if unit and item_of_unit[unit] then
@@ -539,9 +530,8 @@ local function script(keys: { string }, single: (name: string, config: Settings)
     settings = { "group", "ip", "interface", "stop_timeout", "fence", table.unpack(keys) },
     runs_services = true,
     runs_groups = true,
-    gets_addresses = is_services,
     observe_interval = 10000,
-    preflight_interval = if is_services then 60000 else nil,
+    preflight_interval = 60000,
     alive = hook(alive),
     down = hook(down),
     observe = hook(observe),

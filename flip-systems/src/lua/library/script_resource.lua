@@ -5,8 +5,6 @@ local daemon = (flip :: any).group
 local function new(spec: Settings, context: any): any
   if type(spec.script) ~= "string" then
     error("`script` must be the name of a script", 0)
-  elseif not context.is_services then
-    error("a script can be a resource only in the system `services`", 0)
   end
 
   -- Returns nil if the script lacks an optional function.

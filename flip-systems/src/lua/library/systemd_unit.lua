@@ -119,8 +119,7 @@ local function look(unit: string): string
   return if is_between_runs or properties.InvocationID ~= invocation then "restarting" else "settled"
 end
 
--- Only the system `services` looks beyond the state that systemd gives a unit.
-local function state(unit: string, is_probe: boolean, is_services: boolean): (string, string?)
+local function state(unit: string, is_probe: boolean): (string, string?)
   local properties = show(unit)
   local active = properties.ActiveState
   local why = `{unit} is {active} ({properties.SubState}, result: {properties.Result}); see journalctl -u {unit}`
@@ -135,19 +134,17 @@ local function state(unit: string, is_probe: boolean, is_services: boolean): (st
   flip.item_state.set(`job of {unit}`, nil)
 
   if is_down(properties) then
-    local may_run = failed_stop(unit, properties) or (is_services and is_running(unit, properties))
+    local may_run = failed_stop(unit, properties) or is_running(unit, properties)
     return if may_run then "failed" else "stopped", why
   elseif active == "activating" or active == "deactivating" then
     return "failed", why
   end
 
-  if is_services then
-    watch(unit, properties)
-  end
+  watch(unit, properties)
   return "running", why
 end
 
-local function start(unit: string, is_services: boolean)
+local function start(unit: string)
   set_held(show(unit), true)
   -- Otherwise systemd's limit for starts could refuse this one. It also resets `NRestarts`.
   systemctl.run(unit, { "reset-failed" })
@@ -159,7 +156,7 @@ local function start(unit: string, is_services: boolean)
   end
 
   -- A start also succeeds if a condition of the unit is not met, or if its program has already ended.
-  local found, description = state(unit, true, is_services)
+  local found, description = state(unit, true)
   if found ~= "running" and found ~= "pending" then
     error(description, 0)
   end
@@ -249,7 +246,7 @@ local function end_leftovers(unit: string, properties: { [string]: string })
   end
 end
 
-local function stop(unit: string, is_services: boolean)
+local function stop(unit: string)
   local properties = show(unit)
   set_held(properties, false)
   daemon.watch(unit, 0)
@@ -270,15 +267,15 @@ local function stop(unit: string, is_services: boolean)
 
   local ok, why = systemctl.run(unit, words)
   properties = show(unit)
-  if is_services and is_down(properties) then
+  if is_down(properties) then
     end_leftovers(unit, properties)
     for _, service in services_of_socket(unit, properties) do
-      stop(service, is_services)
+      stop(service)
     end
   end
 
   local left_running = failed_stop(unit, properties)
-  if left_running or (not ok and state(unit, true, is_services) ~= "stopped") then
+  if left_running or (not ok and state(unit, true) ~= "stopped") then
     error(left_running or systemctl.with_mount_error(unit, why), 0)
   end
 end
@@ -290,13 +287,12 @@ local function new(spec: Settings, context: any): any
     error("`unit` must be the name of one unit, such as nginx or srv-db.mount", 0)
   end
 
-  local is_services = context.is_services
   local probed = {}
   return {
     is_address = false,
     -- A network file system may be meant to be mounted everywhere.
     is_exclusive = not string.find(unit, "%.mount$") and not string.find(unit, "%.automount$"),
-    state = function(is_probe: boolean) return state(unit, is_probe, is_services) end,
+    state = function(is_probe: boolean) return state(unit, is_probe) end,
     probe = function(): boolean
       probed = show(unit)
       return is_running(unit, probed) or failed_stop(unit, probed) ~= nil
@@ -304,8 +300,8 @@ local function new(spec: Settings, context: any): any
     -- A unit that was running when it got its drop-in has got the marker too.
     on_absent = function() set_held(probed, false) end,
     look = function() return look(unit) end,
-    start = function() start(unit, is_services) end,
-    stop = function() stop(unit, is_services) end,
+    start = function() start(unit) end,
+    stop = function() stop(unit) end,
     confirm = function() set_held(show(unit), true) end,
     preflight = function() unit_preflight.preflight(unit) end,
   }

@@ -36,25 +36,3 @@ impl ProcessGroup {
         try_wait(self.leader)
     }
 }
-
-/// A command line that `/bin/sh` runs, in a process group of its own.
-pub(in crate::run) struct ShellProcess(ProcessGroup);
-
-impl ShellProcess {
-    pub(in crate::run) fn start(text: &str) -> io::Result<Self> {
-        let spec = CommandSpec { command: ["/bin/sh", "-c", text].map(OsString::from).into(), user: None };
-        ProcessGroup::start(&|| exec_command(&spec)).map(Self)
-    }
-
-    /// Returns how the shell ended; `None` if it is still running.
-    pub(in crate::run) fn try_wait(&self) -> io::Result<Option<CommandExit>> {
-        self.0.try_wait()
-    }
-
-    /// Kills the shell and its group.
-    pub(in crate::run) fn kill(&self) {
-        self.0.signal(libc::SIGKILL);
-        // A shell that was forked just now may not have created its group yet.
-        send_signal(self.0.leader, libc::SIGKILL);
-    }
-}

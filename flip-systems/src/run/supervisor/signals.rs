@@ -87,21 +87,8 @@ pub const fn is_fatal_signal(signal: i32) -> bool {
 /// # Errors
 /// Those of poll(2).
 pub fn wait(signals: &SignalFd, file: Option<BorrowedFd<'_>>, limit: Duration) -> io::Result<()> {
-    wait_for_any(signals, [file, None], limit)
-}
-
-/// Like [`wait`], for two files.
-///
-/// # Errors
-/// As [`wait`].
-pub fn wait_for_any(
-    signals: &SignalFd,
-    files: [Option<BorrowedFd<'_>>; 2],
-    limit: Duration,
-) -> io::Result<()> {
-    let [one, other] = files.map(|file| file.map(|file| file.as_raw_fd()));
     // poll(2) ignores negative descriptors.
-    let descriptors = [signals.0.as_raw_fd(), one.unwrap_or(-1), other.unwrap_or(-1)];
+    let descriptors = [signals.0.as_raw_fd(), file.map_or(-1, |file| file.as_raw_fd())];
     let mut files = descriptors.map(|fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 });
 
     // Rounded up, so that the time has passed afterwards.

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 use std::net::{Ipv6Addr, TcpListener};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
@@ -327,63 +327,6 @@ fn an_api_is_reached_at_its_second_address_while_the_first_is_silent() {
         let observed = run(&engine(), "hetzner_failover", ScriptHook::Observe, "203.0.113.9", &config);
         assert_eq!(observed, Ok(ScriptOutcome::Yes));
     });
-}
-
-#[test]
-fn exec_gives_item_and_config_as_the_original_did() {
-    use std::os::unix::fs::PermissionsExt;
-    let dir = tempfile::tempdir().unwrap();
-    let (program, out) = (dir.path().join("hook"), dir.path().join("out"));
-    let text = format!(
-        "#!/bin/sh\nprintf '%s|%s|%s' \"$1\" \"$2\" \"$FLIP_REASON\" > {}\n[ \"$1\" = good ] || {{ echo not good >&2; exit 3; }}\n",
-        out.display()
-    );
-    std::fs::write(&program, text).unwrap();
-    std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
-    let engine = engine();
-    let config = json!({"alive_command": program.to_str().unwrap(), "n": 5});
-    assert_eq!(run(&engine, "exec", ScriptHook::Alive, "good", &config), Ok(ScriptOutcome::Yes));
-    let told = std::fs::read_to_string(&out).unwrap();
-    let parts: Vec<_> = told.split('|').collect();
-    assert_eq!((parts[0], parts[2]), ("good", "member_down"));
-    assert_eq!(serde_json::from_str::<Value>(parts[1]).unwrap(), config);
-    let Ok(ScriptOutcome::No(why)) = run(&engine, "exec", ScriptHook::Alive, "bad", &config) else {
-        panic!()
-    };
-    assert!(why.contains("ended with 3: not good"), "{why}");
-    assert_eq!(
-        run(&engine, "exec", ScriptHook::Down, "good", &config),
-        Ok(ScriptOutcome::Yes),
-        "no command for it"
-    );
-}
-
-#[test]
-fn cron_leader_makes_and_removes_its_mark() {
-    let dir = tempfile::tempdir().unwrap();
-    let engine = engine();
-    let config = json!({"directory": dir.path().to_str().unwrap()});
-    let mark = |name: &str| Path::new(dir.path()).join(name).exists();
-    assert!(matches!(
-        run(&engine, "cron_leader", ScriptHook::Observe, "reports", &config),
-        Ok(ScriptOutcome::No(_))
-    ));
-    for _ in 0..2 {
-        assert_eq!(
-            run(&engine, "cron_leader", ScriptHook::Alive, "reports", &config),
-            Ok(ScriptOutcome::Yes)
-        );
-        assert!(mark("reports"));
-    }
-    assert_eq!(run(&engine, "cron_leader", ScriptHook::Observe, "reports", &config), Ok(ScriptOutcome::Yes));
-    for _ in 0..2 {
-        assert_eq!(run(&engine, "cron_leader", ScriptHook::Down, "reports", &config), Ok(ScriptOutcome::Yes));
-        assert!(!mark("reports"));
-    }
-    for bad in ["../x", "/etc/x", ".x"] {
-        let error = run(&engine, "cron_leader", ScriptHook::Alive, bad, &config).unwrap_err();
-        assert!(error.contains("is the name of a file"), "{error}");
-    }
 }
 
 #[test]

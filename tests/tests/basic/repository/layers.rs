@@ -123,7 +123,7 @@ const FOLDERS: [Folder; 11] = [
             "executor export hook release simulate status watchdog",
             "check demo inspect",
             "init pending run",
-            "evict first_results operate top",
+            "first_results operate top",
             "dc edit key",
             "drain freeze move_item trial",
         ],

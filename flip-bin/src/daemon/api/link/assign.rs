@@ -44,7 +44,7 @@ pub(super) async fn add_to_this_server(
         && let Some(mut servers) = assigned_servers(&catalog, &config, &system_name, item)
         && !servers.contains(&me)
     {
-        new.checks = check_can_share(&*current_status(api).await?, item, &servers, new)?;
+        new.checks = check_can_share(item, &servers, new)?;
         servers.push(me);
         let edit = sharing_edit(&catalog, system_name, item, servers);
         let done = submit_edits(api, vec![edit]).await?;
@@ -67,8 +67,8 @@ pub(super) async fn add_to_this_server(
     Ok(AssignedIp { id, done })
 }
 
-/// Returns the servers to which an IP was added through this API; `None` if an older release added
-/// it without recording that.
+/// Returns the servers to which an IP was added through this API; `None` if that is not
+/// recorded.
 fn assigned_servers(catalog: &Catalog, config: &Config, system: &str, item: &Item) -> Option<Vec<String>> {
     if let Some(servers) = ip::allowed_servers(config, item) {
         return Some(servers);
@@ -83,19 +83,10 @@ fn assigned_servers(catalog: &Catalog, config: &Config, system: &str, item: &Ite
 /// Checks that an IP, which `servers` have as `item`, may be added to another server as `new`.
 /// Returns the health checks that all of them use.
 fn check_can_share(
-    status: &Status,
     item: &Item,
     servers: &[String],
     new: &NewLinkIp,
 ) -> Result<Vec<LinkHealthCheck>, LinkApiError> {
-    if let Some(old) = status.members.iter().find(|member| member.older_release) {
-        return Err(LinkApiError::bad_request(&format!(
-            "IP already assigned. To add it to another server, first upgrade {} to a newer release of \
-             flip",
-            old.id
-        )));
-    }
-
     let checks = ip::tcp_checks(item);
     if !new.checks.iter().all(|check| checks.contains(check)) {
         return Err(LinkApiError::bad_request(&format!(

@@ -90,7 +90,7 @@ mod tests {
     use std::sync::Arc;
 
     use crate::base::event::ItemState;
-    use crate::config::{Config, Executable, IsolationPolicy, StartStopCommands, WhenAllFail};
+    use crate::config::{Config, Executable, IsolationPolicy, WhenAllFail};
     use crate::interface::Input;
     use crate::report::why::WaitReason;
     use crate::testing::cluster::{CheckAnswer, ITEM, MS, SECOND, TestCluster};
@@ -120,14 +120,8 @@ mod tests {
     /// A database that becomes a replica of the new holder must not get the clients back before.
     #[test]
     fn only_a_failback_waits_for_the_program_and_only_until_its_timeout() {
-        let kinds: [fn(&mut Config); 3] = [
-            |_| {},
-            |config| config.systems[0].items.edit(0).policy.isolated = IsolationPolicy::Drop,
-            |config| {
-                let first = StartStopCommands { start: "mount".into(), stop: None };
-                config.systems[0].items.edit(0).first = [first].into();
-            },
-        ];
+        let kinds: [fn(&mut Config); 2] =
+            [|_| {}, |config| config.systems[0].items.edit(0).policy.isolated = IsolationPolicy::Drop];
         for (kind, exits) in kinds.into_iter().flat_map(|kind| [(kind, true), (kind, false)]) {
             let mut cluster = started(kind);
             (1..3).for_each(|at| set_running(&mut cluster, at, true));

@@ -303,7 +303,7 @@ impl Items {
         now: Time,
     ) -> bool {
         base.needs_lease(at)
-            && base.cx.needs_down_hook(at)
+            && !base.cx.released_by_kernel(at)
             && (failures >= base.cx.config.systems[at.system].hooks.fall || !base.may_hold(at, now))
     }
 

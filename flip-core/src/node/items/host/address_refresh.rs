@@ -108,7 +108,7 @@ impl Items {
         let system = &base.cx.config.systems[at.system];
         match self.table.local_state(at) {
             ItemState::Acquiring => system.has_script(),
-            ItemState::Releasing => system.hooks.gets_addresses,
+            ItemState::Releasing => system.hooks.runs_groups,
             _ => false,
         }
     }

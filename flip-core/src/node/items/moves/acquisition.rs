@@ -17,7 +17,6 @@ use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::Time;
-use crate::config::SystemKind;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -41,8 +40,6 @@ pub(crate) enum AcquireBlocker {
     KeptWithoutQuorum(usize),
     /// The server holds the item by another config, and keeps it.
     KeptByOtherConfig(usize),
-    /// The server still runs the item's service (the commands under `first` in the config).
-    ServiceStillRunning(usize),
     /// The server holds the item and is unfit for it, but this one may have the same fault.
     NotProvenBetter(usize),
     /// The server holds the item, and has to answer a ping first.
@@ -164,9 +161,7 @@ impl Items {
         if let Some(server) = self.possible_unreported_holder(base, at, now) {
             return Some(AcquireBlocker::MissingFacts(server));
         }
-        self.unproven_advantage_blocker(base, at, now)
-            .or_else(|| self.planned_move_blocker(base, at, now))
-            .or_else(|| running_service_blocker(base, at))
+        self.unproven_advantage_blocker(base, at, now).or_else(|| self.planned_move_blocker(base, at, now))
     }
 
     /// Returns a server whose facts are missing, and which may therefore hold an item unseen.
@@ -250,7 +245,7 @@ impl Items {
     /// Sends the request that can end the wait, and schedules the next step of the item.
     pub(crate) fn wait_to_acquire(&mut self, base: &mut LowerLayers, at: ItemRef, blocker: AcquireBlocker) {
         match blocker {
-            AcquireBlocker::ServiceStillRunning(_) | AcquireBlocker::Notify => base.retry_step_later(at),
+            AcquireBlocker::Notify => base.retry_step_later(at),
             AcquireBlocker::MissingFacts(_) => {
                 reached!("takeover: blocked by a missing item list from a live server");
                 base.retry_step_later(at);
@@ -331,20 +326,4 @@ fn is_drained_and_heard_by_voters(base: &LowerLayers, holder: usize, decided_at:
         && will_release
         && now >= decided_at + cx.config.timing.window() * OPPOSING_BALLOT_WINDOWS
         && members.is_heard_indirectly(cx, holder, now)
-}
-
-/// Blocks an item while another server still runs its service (the commands under `first`). That
-/// applies only to a `Shard` system, whose items have one holder each.
-fn running_service_blocker(base: &LowerLayers, at: ItemRef) -> Option<AcquireBlocker> {
-    let system = &base.cx.config.systems[at.system];
-    let is_exclusive = system.kind == SystemKind::Shard && !system.items[at.item].first.is_empty();
-    if !is_exclusive {
-        return None;
-    }
-
-    let running_on = base.other_reporters(at).find(|server| {
-        base.members.is_up_and_responsive(*server)
-            && matches!(base.published_state(*server, at), Some(ItemState::Active | ItemState::Releasing))
-    });
-    running_on.map(AcquireBlocker::ServiceStillRunning)
 }

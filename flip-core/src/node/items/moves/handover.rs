@@ -3,9 +3,8 @@
 //!
 //! - Make before break, for most items: the holder keeps the item until the successor reports that
 //!   it holds the item too.
-//! - Break before make, for items that must never be on two servers: those with a lease, and those
-//!   that run a service (`first` in the config). The holder releases the item as soon as a
-//!   successor is ready.
+//! - Break before make, for items that must never be on two servers: those with a lease. The holder
+//!   releases the item as soon as a successor is ready.
 //!
 //! For an item that is active here and assigned elsewhere, each step asks `Items::release_blocker`.
 //! It then releases the item, or calls `Items::wait_to_release`.
@@ -72,8 +71,6 @@ impl Items {
             Some(ReleaseBlocker::Notify)
         } else if base.needs_lease(at) {
             self.leased_release_blocker(base, at, now)
-        } else if !spec.items[at.item].first.is_empty() {
-            self.service_release_blocker(base, at)
         } else {
             self.make_before_break_blocker(base, at, now)
         }
@@ -104,16 +101,6 @@ impl Items {
 
         let until = base.leases.no_new_grants_until();
         (now < until).then_some(ReleaseBlocker::VoterSetChange { until })
-    }
-
-    /// Returns the blocker of an item with `first`. It is released before its successor takes it,
-    /// because its service must not run twice.
-    fn service_release_blocker(&self, base: &LowerLayers, at: ItemRef) -> Option<ReleaseBlocker> {
-        let has_successor = self.may_be_taken(base, at) && self.assignment.has_successor_up(base, at);
-        if !has_successor {
-            return Some(ReleaseBlocker::NoQuorumOrSuccessor);
-        }
-        self.successor_config_blocker(base, at)
     }
 
     /// Any other item stays until a successor reports that it holds it, and a moment longer, to

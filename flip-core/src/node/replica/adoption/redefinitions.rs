@@ -12,7 +12,7 @@
 //!               kept, and unfit ──(a server that is fit has taken it)──▶ released
 //! ```
 //!
-//! That is only for addresses that may be on two servers for a moment: without a lease or `first`.
+//! That is only for addresses that may be on two servers for a moment: without a lease.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -66,8 +66,7 @@ impl ReplicaManager {
         // Retired items come last, so the others have the same position in both configs.
         let (running, wanted) = (&base.cx.config, &self.adoption.wanted);
         let (old, new) = (running.item_at(at), wanted.item_at(at));
-        let is_exclusive =
-            [old, new].iter().any(|it| it.policy.isolated == IsolationPolicy::Drop || !it.first.is_empty());
+        let is_exclusive = [old, new].iter().any(|it| it.policy.isolated == IsolationPolicy::Drop);
 
         // A system gets new hooks only after all of its items have been released.
         let system = &wanted.systems[at.system];

@@ -133,9 +133,8 @@ pub(crate) fn classify_leftovers<'b>(
 /// Returns whether an entry is this daemon's, for the address `net` that belongs on this link.
 fn is_as_configured(entry: &InterfaceAddress, net: IpNet, ifindex: Option<u32>) -> bool {
     let is_on_its_link = ifindex == Some(entry.ifindex) || entry.ifindex == LOOPBACK_IFINDEX;
-    // Three prefixes are accepted: the one with which the address is installed (/32 for IPv4), the
-    // configured prefix that earlier releases used for IPv4, and the host prefix of a copy on `lo`.
-    let forms = [installed_form(net), net, IpNet::from(net.addr())];
+    // A copy on `lo` has the host prefix.
+    let forms = [installed_form(net), IpNet::from(net.addr())];
     is_on_its_link
         && entry.net.addr() == net.addr()
         && entry.owner == AddressOwner::ThisDaemon

@@ -81,7 +81,7 @@ fn taking_an_item() {
         ),
         // The same address is set again, which extends its lifetime.
         ("10.0.0.1", "us 10.0.0.1/32@2", "set 0 10.0.0.1/32@2"),
-        // An earlier release added it with its network. Addresses of the host, of a sibling and of
+        // An entry with another prefix goes. Addresses of the host, of a sibling and of
         // another item stay.
         (
             "10.0.0.1/24",
@@ -225,8 +225,6 @@ fn leftovers_of_a_previous_run() {
             "us 10.0.0.1/24@2, us 10.0.0.1/32@3, us 10.0.0.9/32@2",
             "-10.0.0.1/24@2 -10.0.0.1/32@3 -10.0.0.9/32@2",
         ),
-        // Added by an earlier release.
-        ("10.0.0.1/24", "us 10.0.0.1/24@2", "+10.0.0.1/24@2"),
         ("10.0.0.1", "other 10.0.0.1/32@2, sibling 10.0.0.2/32@2", ""),
         // An incomplete item is useless.
         (

@@ -11,8 +11,8 @@
 //! This file has the shared state, and the entry points for a restart, a shutdown, and the messages
 //! of other servers.
 //!
-//! A server of an older release never answers a request to drain, and the address moves as if
-//! `finish` were not set. There is also no draining after a failed health check or the death of the
+//! If a request to drain gets no answer, the address moves as if `finish` were not set.
+//! There is also no draining after a failed health check or the death of the
 //! holder, because the holder then cannot serve its connections anyway.
 //!
 //! An operator sees the `netdev` table `flip-older` on the new holder, and a rule for the routing

@@ -328,11 +328,11 @@ impl CheckTracker {
 }
 
 /// Returns the item that must be active on a server for a check to succeed there. That is the
-/// check's own item if a script or `first` starts its service on the holder, or else the
+/// check's own item if a script starts its service on the holder, or else the
 /// item whose address the check connects to. `item` is none for a check of the whole system. Only
 /// the holder runs such a check, and the other servers count as fit.
 pub(crate) fn required_item(system: &System, item: Option<usize>, check: &Check) -> Option<usize> {
-    if item.is_some_and(|item| system.checks_only_on_holder(&system.items[item])) {
+    if item.is_some() && system.checks_only_on_holder() {
         return item;
     }
 

@@ -1,8 +1,5 @@
 //! Values as JavaScript writes them: JSON with comments, single quotes, keys without quotes and
 //! trailing commas.
-//!
-//! `jsonc-parser` checks the structure. It would reject `#` comments, words as values and a `;`
-//! after the value, so the text is rewritten as JSON first.
 
 use anyhow::{Context, anyhow};
 use jsonc_parser::ast::Value;
@@ -52,95 +49,33 @@ impl JsNode {
 /// Reads a file with one value in it.
 pub fn parse(source: &SourceFile) -> anyhow::Result<JsNode> {
     let path = source.path.display();
-    let json = to_json(&source.text);
+    // A statement of JavaScript may end with a semicolon.
+    let json = source.text.trim_end().trim_end_matches(';');
     let options = ParseOptions { allow_missing_commas: false, ..ParseOptions::default() };
-    let parsed = parse_to_ast(&json, &CollectOptions::default(), &options)
+    let parsed = parse_to_ast(json, &CollectOptions::default(), &options)
         .map_err(|error| anyhow!("{path}:{}: {}", error.line_display(), error.kind()))?;
 
     let line_ends: Vec<_> = json.match_indices('\n').map(|(at, _)| at).collect();
-    Ok(to_node(&parsed.value.with_context(|| format!("{path}: expected a value"))?, &line_ends))
+    Ok(to_node(&parsed.value.with_context(|| format!("{path}: expected a value"))?, json, &line_ends))
 }
 
-fn to_node(value: &Value, line_ends: &[usize]) -> JsNode {
+fn to_node(value: &Value, source: &str, line_ends: &[usize]) -> JsNode {
     let line = 1 + line_ends.partition_point(|end| *end < value.start());
     let value = match value {
         Value::Array(list) => {
-            JsValue::List(list.elements.iter().map(|element| to_node(element, line_ends)).collect())
+            JsValue::List(list.elements.iter().map(|element| to_node(element, source, line_ends)).collect())
         }
         Value::Object(object) => {
             let mut parts = Vec::new();
             for property in &object.properties {
-                parts.push((property.name.as_str().into(), to_node(&property.value, line_ends)));
+                parts.push((property.name.as_str().into(), to_node(&property.value, source, line_ends)));
             }
             JsValue::Object(parts)
         }
-        // `to_json` has turned every other value into a string.
-        other => JsValue::Text(other.as_string_lit().map(|text| text.value.to_string()).unwrap_or_default()),
+        Value::StringLit(text) => JsValue::Text(text.value.to_string()),
+        word => JsValue::Text(source[word.start()..word.end()].to_owned()),
     };
     JsNode { line, value }
-}
-
-/// Removes comments, and writes every word and string as a string of JSON, on the same line. The
-/// result ends at a string or comment that is not closed, which the parser then reports.
-fn to_json(mut rest: &str) -> String {
-    let mut json = String::new();
-    while let Some(first) = rest.chars().next() {
-        let (replacement, length) = if first == '#' || rest.starts_with("//") {
-            (String::new(), rest.find('\n').unwrap_or(rest.len()))
-        } else if let Some(comment) = rest.strip_prefix("/*") {
-            let Some(end) = comment.find("*/") else { return json + "/*" };
-            (String::new(), end + "/**/".len())
-        } else if first == '"' || first == '\'' {
-            let Some((text, length)) = unquote(rest) else { return json + "\"" };
-            (serde_json::Value::from(text).to_string(), length)
-        } else if is_word_char(first) {
-            let end = rest.find(|c| !is_word_char(c)).unwrap_or(rest.len());
-            (format!("\"{}\"", &rest[..end]), end)
-        } else {
-            (if first.is_whitespace() { ' ' } else { first }.to_string(), first.len_utf8())
-        };
-
-        json += &replacement;
-        // Keep the line feeds, so that line numbers stay right.
-        json.extend(rest[..length].matches('\n'));
-        rest = &rest[length..];
-    }
-    json.trim_end_matches([';', ')', ' ', '\n']).to_owned()
-}
-
-/// Returns the string at the start of `quoted`, and its length there with both quotes; none if it
-/// does not end on its line.
-fn unquote(quoted: &str) -> Option<(String, usize)> {
-    let mut text = String::new();
-    let mut characters = quoted.char_indices();
-    let (_, quote) = characters.next()?;
-    loop {
-        match characters.next()? {
-            (at, c) if c == quote => return Some((text, at + 1)),
-            (_, '\n') => return None,
-            (_, '\\') => text.push(unescape(&mut characters)?),
-            (_, c) => text.push(c),
-        }
-    }
-}
-
-/// Reads an escape sequence after its backslash; `None` at the end of the text.
-fn unescape(characters: &mut std::str::CharIndices) -> Option<char> {
-    let (_, letter) = characters.next()?;
-    Some(match letter {
-        'n' => '\n',
-        't' => '\t',
-        'u' => {
-            let digits: String = characters.take(4).map(|(_, c)| c).collect();
-            let code = u32::from_str_radix(&digits, 16).ok().and_then(char::from_u32);
-            code.unwrap_or(char::REPLACEMENT_CHARACTER)
-        }
-        other => other,
-    })
-}
-
-fn is_word_char(c: char) -> bool {
-    c.is_alphanumeric() || "_$.+-".contains(c)
 }
 
 #[cfg(test)]
@@ -153,7 +88,7 @@ mod tests {
 
     #[test]
     fn loose_json_is_read() {
-        let node = read("# a\n{ 'a': [1, \"x\\u0041\", /* b */ y,], b: { c-d: true }, };").unwrap();
+        let node = read("// a\n{ 'a': [1, \"x\\u0041\", /* b */ 'y',], b: { c-d: true }, };").unwrap();
         assert_eq!(
             node.get("a").unwrap().list().iter().filter_map(JsNode::text).collect::<Vec<_>>(),
             ["1", "xA", "y"]

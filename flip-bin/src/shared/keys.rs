@@ -43,28 +43,17 @@ impl TryFrom<String> for HexKey {
     type Error = String;
 
     fn try_from(mut text: String) -> Result<Self, String> {
-        let bytes: Option<Vec<u8>> = text.as_bytes().chunks(2).map(parse_hex_byte).collect();
+        let key = blake3::Hash::from_hex(&text).map(|bytes| Self(ClusterKey(bytes.into())));
 
         // Note what an error has to say about the text, before it is wiped.
         let mark = if text.starts_with('\u{feff}') { "a byte order mark and " } else { "" };
         let found = text.trim_start_matches('\u{feff}').len();
         text.zeroize();
 
-        let mut key = ClusterKey([0; 32]);
-        let mut bytes = bytes.filter(|bytes| bytes.len() == key.0.len()).ok_or_else(|| {
+        key.map_err(|_| {
             format!("expected 64 hexadecimal digits (see `flip keygen`), found {mark}{found} characters")
-        })?;
-        key.0.copy_from_slice(&bytes);
-        bytes.zeroize();
-        Ok(Self(key))
+        })
     }
-}
-
-/// Parses two hexadecimal digits.
-fn parse_hex_byte(digits: &[u8]) -> Option<u8> {
-    let [high, low] = digits else { return None };
-    let value = char::from(*high).to_digit(16)? << 4 | char::from(*low).to_digit(16)?;
-    u8::try_from(value).ok()
 }
 
 impl From<HexKey> for String {

@@ -19,7 +19,7 @@ pub fn nearest<'k>(word: &str, known: impl IntoIterator<Item = &'k str>) -> Opti
             continue;
         }
 
-        let distance = edit_distance(&folded, &folded_name);
+        let distance = strsim::osa_distance(&folded, &folded_name);
         // With `distance == length`, no letter of the word would be left, which is no typo.
         if distance <= allowed && distance < length && best.is_none_or(|(least, _)| distance < least) {
             best = Some((distance, name));
@@ -53,55 +53,9 @@ pub(super) fn help_for_other_tool_key(word: &str, known: &[&str]) -> Option<&'st
     found.map(|(_, _, help)| *help)
 }
 
-/// Returns the number of insertions, deletions, replacements and swaps of neighbours that turn `a`
-/// into `b` (optimal string alignment).
-pub(super) fn edit_distance(a: &str, b: &str) -> usize {
-    let a: Vec<char> = a.chars().collect();
-    let b: Vec<char> = b.chars().collect();
-
-    // `row[j]` is the distance between the first `i` characters of `a` and the first `j` of `b`.
-    // Only the two rows above it are needed.
-    let mut two_above: Vec<usize> = Vec::new();
-    let mut above: Vec<usize> = (0..=b.len()).collect();
-    for i in 1..=a.len() {
-        let mut row = vec![i];
-        for j in 1..=b.len() {
-            let replaced = above[j - 1] + usize::from(a[i - 1] != b[j - 1]);
-            let deleted = above[j] + 1;
-            let inserted = row[j - 1] + 1;
-            let mut least = replaced.min(deleted).min(inserted);
-
-            let is_swap = i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1];
-            if is_swap {
-                least = least.min(two_above[j - 2] + 1);
-            }
-            row.push(least);
-        }
-        two_above = std::mem::replace(&mut above, row);
-    }
-    above[b.len()]
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn distances() {
-        for (a, b, expected) in [
-            ("", "", 0),
-            ("", "port", 4),
-            ("port", "port", 0),
-            ("prot", "port", 1),
-            ("pot", "port", 1),
-            ("ports", "port", 1),
-            ("kitten", "sitting", 3),
-            ("größe", "grösse", 2),
-        ] {
-            assert_eq!(edit_distance(a, b), expected, "{a} {b}");
-            assert_eq!(edit_distance(b, a), expected, "{b} {a}");
-        }
-    }
 
     #[test]
     fn only_what_is_near_is_suggested() {

@@ -182,6 +182,7 @@ flip = lazy("", {
 	log = lazy("log.", nil),
 	json = lazy("json.", nil),
 	ip = lazy("ip.", nil),
+	codec = lazy("codec.", nil),
 	group = lazy("group.", nil),
 	state = lazy("state.", nil),
 	item_state = lazy("item_state.", nil),

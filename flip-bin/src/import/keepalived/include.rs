@@ -3,9 +3,10 @@
 //! The import often runs on a copy of /etc/keepalived. A pattern under that directory is then tried
 //! next to the copy first.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
+use glob::{MatchOptions, Pattern};
 
 use crate::import::source::SourceFile;
 
@@ -57,68 +58,25 @@ fn expand_braces(pattern: &str) -> Vec<String> {
 
 /// Reads the files that match a pattern with `*`, `?` or `[...]`, or a path.
 fn read_glob(folder: &Path, pattern: &str) -> anyhow::Result<Vec<SourceFile>> {
-    let mut found = vec![if pattern.starts_with('/') { PathBuf::from("/") } else { folder.to_owned() }];
-    for part in pattern.split('/').filter(|part| !part.is_empty()) {
-        if !part.contains(['*', '?', '[']) {
-            for path in &mut found {
-                path.push(part);
-            }
-            continue;
-        }
+    // Only the pattern has wildcards. The name of the folder may look like one.
+    let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
+    let whole = Path::new(&Pattern::escape(&folder.to_string_lossy())).join(pattern);
+    let options = MatchOptions { require_literal_leading_dot: true, ..MatchOptions::new() };
+    let paths = glob::glob_with(&whole.to_string_lossy(), options);
+    let paths = paths.map_err(|error| anyhow!("`include {pattern}` was skipped: {}", error.msg))?;
 
-        found = found.iter().flat_map(|folder| matching_entries(folder, part)).collect();
-        found.sort();
-        if found.len() > MAX_INCLUDED_FILES {
-            bail!("`include {pattern}` matches more than {MAX_INCLUDED_FILES} files");
-        }
+    let found: Vec<_> = paths.flatten().take(MAX_INCLUDED_FILES + 1).collect();
+    if found.len() > MAX_INCLUDED_FILES {
+        bail!("`include {pattern}` matches more than {MAX_INCLUDED_FILES} files");
     }
 
     let files = found.iter().filter(|path| path.is_file()).map(|path| SourceFile::read(path));
     files.collect::<anyhow::Result<_>>().with_context(|| format!("`include {pattern}` was skipped"))
 }
 
-/// Returns the entries of a folder that match a pattern of one part of a path.
-fn matching_entries(folder: &Path, pattern: &str) -> Vec<PathBuf> {
-    let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
-    let Ok(entries) = std::fs::read_dir(folder) else { return Vec::new() };
-
-    let mut matching = Vec::new();
-    for entry in entries.flatten() {
-        let name = entry.file_name();
-        let name = name.to_string_lossy();
-        let is_hidden = name.starts_with('.') && !pattern.starts_with('.');
-        if !is_hidden && glob_matches(pattern.as_bytes(), name.as_bytes()) {
-            matching.push(entry.path());
-        }
-    }
-    matching
-}
-
-/// Returns whether a name matches a pattern of one part of a path.
-fn glob_matches(pattern: &[u8], name: &[u8]) -> bool {
-    match pattern {
-        [] => name.is_empty(),
-        [b'*', rest @ ..] => (0..=name.len()).any(|skipped| glob_matches(rest, &name[skipped..])),
-        [b'?', rest @ ..] => !name.is_empty() && glob_matches(rest, &name[1..]),
-        [b'[', rest @ ..] => {
-            let (Some(end), Some(&first)) = (rest.iter().position(|&b| b == b']'), name.first()) else {
-                return false;
-            };
-            let (set, negated) = match &rest[..end] {
-                [b'!' | b'^', set @ ..] => (set, true),
-                set => (set, false),
-            };
-            let listed = set.contains(&first)
-                || set.windows(3).any(|range| range[1] == b'-' && (range[0]..=range[2]).contains(&first));
-            listed != negated && glob_matches(&rest[end + 1..], &name[1..])
-        }
-        [byte, rest @ ..] => name.first() == Some(byte) && glob_matches(rest, &name[1..]),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{expand_braces, glob_matches};
+    use super::{expand_braces, find};
 
     #[test]
     fn braces_stand_for_several_patterns() {
@@ -129,15 +87,16 @@ mod tests {
 
     #[test]
     fn patterns_match_as_in_a_shell() {
-        for (pattern, name, expected) in [
-            ("*.conf", "a.conf", true),
-            ("*.conf", "a.conf~", false),
-            ("?[0-9]*", "a7.conf", true),
-            ("[!a]*", "a7", false),
-            ("a*b*c", "a--b-c", true),
-            ("[a", "a", false),
-        ] {
-            assert_eq!(glob_matches(pattern.as_bytes(), name.as_bytes()), expected, "{pattern} {name}");
+        let dir = tempfile::Builder::new().prefix("copy[1]").tempdir().unwrap();
+        for name in ["b7.conf", "a.conf", "a.conf~", ".hidden.conf"] {
+            std::fs::write(dir.path().join(name), name).unwrap();
         }
+
+        let found = |pattern| {
+            find(dir.path(), pattern).unwrap().into_iter().map(|file| file.text).collect::<Vec<_>>()
+        };
+        assert_eq!(found("*.conf"), ["a.conf", "b7.conf"]);
+        assert_eq!(found("/etc/keepalived/[!a][0-9]*"), ["b7.conf"]);
+        assert!(find(dir.path(), "[a").is_err());
     }
 }

@@ -55,7 +55,7 @@ fn find_secrets(root: &Value) -> Vec<(Vec<String>, Span)> {
 fn may_name_cluster_key(key: &str) -> bool {
     let key = key.to_ascii_lowercase();
     let named = ["key", "secret", "pass"].iter().any(|word| key.contains(word));
-    key != "key_file" && (named || nearest::edit_distance(&key, "key") == 1 || key == "kye" || key == "eky")
+    key != "key_file" && (named || strsim::osa_distance(&key, "key") == 1 || key == "kye" || key == "eky")
 }
 
 /// Adds the secrets in a value. `name` is its key, or the option before it in a list of arguments.

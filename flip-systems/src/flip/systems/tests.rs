@@ -3,6 +3,7 @@
 use std::future::pending;
 use std::time::Duration;
 
+use flip_core::Lifetime;
 use flip_core::config::{self, Config, Item, Server};
 use flip_core::event::Reason;
 use flip_core::id::ShortId;

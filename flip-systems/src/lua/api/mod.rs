@@ -172,7 +172,11 @@ pub(super) const NAMES: [&str; 35] = [
 
 /// The functions that work in a dry run, because they have no side effects and their results never
 /// change.
-const PURE_FUNCTIONS: [&str; 15] = [
+const PURE_FUNCTIONS: [&str; 19] = [
+    "codec.base64",
+    "codec.from_base64",
+    "codec.parse_ip",
+    "codec.format_ip",
     "group.duration",
     "group.kind",
     "note_secret",
@@ -292,6 +296,7 @@ fn create_function(lua: &Lua, name: &str, context: &Arc<ApiContext>) -> NativeLo
         _ if name.starts_with("ip.") && context.shared.replay().is_some() => {
             create_replay_stub(lua, name, context)
         }
+        _ if name.starts_with("codec.") => encoding::create_function(lua, name, meter),
         _ if name.starts_with("group.") => group::create_function(lua, name, context),
         _ if name.starts_with("ip.") => address::create_function(lua, name, &context),
         _ => cluster::create_function(lua, name, &context),

@@ -1,68 +1,8 @@
 -- IP addresses and ranges of them. Inside, an address is a string of 4 or 16 bytes, which Lua can compare.
 
-local function parse_ipv4(text: string): string?
-  local octets = string.split(text, ".")
-  local bytes = ""
-  for _, octet in octets do
-    local value = tonumber(string.match(octet, "^%d%d?%d?$") or "")
-    if not value or value > 255 then
-      return nil
-    end
-    bytes ..= string.char(value)
-  end
-  return if #bytes == 4 then bytes else nil
-end
-
--- Parses the groups on one side of "::".
-local function parse_groups(part: string): string?
-  local bytes = ""
-  if part == "" then
-    return bytes
-  end
-
-  for _, group in string.split(part, ":") do
-    if not string.match(group, "^%x%x?%x?%x?$") then
-      return nil
-    end
-    bytes ..= string.pack(">I2", tonumber(group, 16))
-  end
-  return bytes
-end
-
-local function parse(text: string): string?
-  if not string.find(text, ":", 1, true) then
-    return parse_ipv4(text)
-  end
-
-  local before, after = string.match(text, "^(.-)::(.*)$")
-  local head, tail = parse_groups(before or text), parse_groups(after or "")
-  if not head or not tail then
-    return nil
-  end
-
-  local missing = 16 - #head - #tail
-  local is_complete = if before then missing >= 2 else missing == 0
-  return if is_complete then head .. string.rep("\0", missing) .. tail else nil
-end
-
--- IPv6 is written as RFC 5952 says: the longest run of zeros becomes "::".
-local function format(bytes: string): string
-  if #bytes == 4 then
-    return string.format("%d.%d.%d.%d", string.byte(bytes, 1, 4))
-  end
-
-  local text = ":"
-  for at = 1, 16, 2 do
-    text ..= string.format("%x:", (string.unpack(">I2", bytes, at)))
-  end
-  for zeros = 8, 2, -1 do
-    local from, to = string.find(text, string.rep(":0", zeros) .. ":", 1, true)
-    if from and to then
-      return string.sub(text, 2, from - 1) .. "::" .. string.sub(text, to + 1, -2)
-    end
-  end
-  return string.sub(text, 2, -2)
-end
+local codec = (flip :: any).codec
+local parse: (text: string) -> string? = codec.parse_ip
+local format: (bytes: string) -> string = codec.format_ip
 
 local function successor(bytes: string): string?
   local head, last, carried = string.match(bytes, "^(.*)([^\255])(\255*)$")

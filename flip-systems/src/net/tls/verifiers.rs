@@ -49,21 +49,21 @@ impl TrustStoreVerifier {
     /// Verifies a server whose own certificate is trusted: checks the dates and the name.
     fn verify_trusted(
         der: &CertificateDer<'_>,
-        parsed: &Certificate<'_>,
+        parsed: &Certificate,
         name: &ServerName<'_>,
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
         if !parsed.is_valid_at(now) {
             return Err(rejection("the certificate has expired or is not yet valid"));
         }
-        if parsed.has_alt_names {
+        if parsed.has_alt_names() {
             return verify_server_name(&ParsedCertificate::try_from(der)?, name);
         }
 
         if parsed.matches_common_name(&name.to_str()) {
             return Ok(());
         }
-        Err(rejection(describe_wrong_name(parsed.common_name.into_iter(), name)))
+        Err(rejection(describe_wrong_name(parsed.common_name().into_iter(), name)))
     }
 }
 
@@ -90,9 +90,9 @@ impl ServerCertVerifier for TrustStoreVerifier {
 
         // These errors come from webpki, the library below rustls, without a readable message.
         let InvalidCertificate(CertificateError::Other(_)) = error else { return Err(error) };
-        Err(if parsed.is_pre_v3 {
+        Err(if parsed.is_pre_v3() {
             rejection(format!("X.509 version 1 has no subjectAltName; {REISSUE_HINT} {CA_FILE_HINT}"))
-        } else if parsed.self_issued {
+        } else if parsed.is_self_issued() {
             rejection(format!("the certificate is self-signed and not trusted; put it {CA_FILE_HINT}"))
         } else {
             error
@@ -101,8 +101,8 @@ impl ServerCertVerifier for TrustStoreVerifier {
 
     fn verify_tls12_signature(&self, message: &[u8], cert: &Der<'_>, dss: &Signature) -> SignatureResult {
         // rustls cannot parse a certificate older than X.509 version 3, so the handshake signature
-        // is verified here, with the key from our own parser. The same applies to TLS 1.3 below.
-        let Some(pre_v3) = Certificate::parse(cert).filter(|parsed| parsed.is_pre_v3) else {
+        // is verified here, with the key from `Certificate`. The same applies to TLS 1.3 below.
+        let Some(pre_v3) = Certificate::parse(cert).filter(Certificate::is_pre_v3) else {
             return self.authorities.verify_tls12_signature(message, cert, dss);
         };
 
@@ -122,11 +122,12 @@ impl ServerCertVerifier for TrustStoreVerifier {
     }
 
     fn verify_tls13_signature(&self, message: &[u8], cert: &Der<'_>, dss: &Signature) -> SignatureResult {
-        match Certificate::parse(cert).filter(|parsed| parsed.is_pre_v3) {
+        match Certificate::parse(cert).filter(Certificate::is_pre_v3) {
             None => self.authorities.verify_tls13_signature(message, cert, dss),
             Some(pre_v3) => {
                 let known = provider().signature_verification_algorithms;
-                verify_tls13_signature_with_raw_key(message, &pre_v3.key(), dss, &known)
+                let key = pre_v3.key().ok_or(CertificateError::BadEncoding)?;
+                verify_tls13_signature_with_raw_key(message, &key, dss, &known)
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The commands, calls and results that [`Input`] and [`Output`] carry.
+//! The commands, calls and results that [`Input`](crate::Input) and [`Output`](crate::Output) carry.
 //!
 //! A *position* is an index into the lists of the present config. Rules such as R6 are in
 //! `docs/internals/guarantees.md`.
@@ -13,7 +13,7 @@ use crate::base::time::Time;
 use crate::catalog::{Edit, ResolvedScript};
 use crate::config::ClusterKey;
 #[cfg(doc)]
-use crate::{Input, Output, config::Config};
+use crate::config::Config;
 
 /// The reason why a health check has not succeeded, with one line for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -306,7 +306,7 @@ impl Lifetime {
 /// removes it again and reports it (rule R6 a).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RefreshCall {
-    /// Repeated in [`Input::Refreshed`].
+    /// Repeated in [`Input::Refreshed`](crate::Input::Refreshed).
     pub id: u64,
     /// Position of the system.
     pub system: usize,
@@ -333,7 +333,7 @@ pub struct DrainingConnections {
 /// One run of a health check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CheckCall {
-    /// Repeated in [`Input::Checked`].
+    /// Repeated in [`Input::Checked`](crate::Input::Checked).
     pub id: u64,
     /// The check; [`Config::check`] returns its settings.
     pub check: CheckRef,
@@ -346,7 +346,7 @@ pub struct CheckCall {
 /// released (as in the tool Wackamole). Each system runs one such hook at a time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PostCall {
-    /// Repeated in [`Input::HookDone`].
+    /// Repeated in [`Input::HookDone`](crate::Input::HookDone).
     pub id: u64,
     /// Position of the system.
     pub system: usize,
@@ -370,7 +370,7 @@ pub struct Change {
 /// One hook to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HookCall {
-    /// Repeated in [`Input::HookDone`].
+    /// Repeated in [`Input::HookDone`](crate::Input::HookDone).
     pub id: u64,
     /// The item.
     pub item: ItemRef,

@@ -84,6 +84,7 @@ fn file_of(config: &Config) -> String {
         "hook_timeout": millis(config.timing.hook_timeout),
         "lease": millis(config.lease),
         "quorum": config.quorum,
+        "spread_systems": config.rules.spread_systems,
         "drained_as_last_resort": config.rules.drained_as_last_resort,
         "servers": Map::from_iter(servers),
         "cluster": {"system": Map::from_iter(systems)},

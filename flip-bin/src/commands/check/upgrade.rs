@@ -19,18 +19,9 @@ pub(super) fn missing_steps(config: &EffectiveConfig, state: &StateArgs) -> Vec<
     let running = config.running();
     let mut steps = Vec::new();
 
-    for (position, system) in running.config.systems.iter().enumerate() {
+    for system in &running.config.systems {
         let items = system.items.iter().filter(|item| item.unsupported_key().is_some());
         steps.extend(items.map(|item| convert_first(running, system, item)));
-
-        let is_served = !running.elsewhere && running.config.my().systems.contains(&position);
-        if let Some(script) = running.config.missing_script(position).filter(|_| is_served) {
-            steps.push(format!(
-                "error: system {} needs the script \"{script}\", which this server lacks\n  help: copy it into {}",
-                system.name,
-                running.files.scripts_dir().display(),
-            ));
-        }
     }
 
     let is_inherited = config.stored.as_ref().is_none_or(|stored| !stored.is_fresh());
@@ -57,6 +48,17 @@ fn steps_before_upgrade(config: &EffectiveConfig, state: &StateArgs) -> Vec<Stri
              help: before the upgrade, run `flip system set {name} alive=services_up down=services_up`, \
              which restarts its services; agents and commands need `flip-host@{name}`"
         ));
+    }
+
+    // A script may have been a link to an example that the package no longer has.
+    for position in running.config.my().systems.iter().filter(|_| config.stored.is_some()) {
+        if let Some(script) = running.config.missing_script(*position) {
+            steps.push(format!(
+                "error: system {} needs the script \"{script}\", which this server lacks\n  help: before the upgrade, copy it into {}",
+                running.config.systems[*position].name,
+                running.files.scripts_dir().display(),
+            ));
+        }
     }
 
     let dir = paths::state_dir(state).map(|dir| paths::server_dir(&dir, &running.config.my().id));

@@ -165,7 +165,7 @@ pub struct ReloadQuery {
     /// With `force`: proceed even if most addresses in `join` do not answer.
     #[serde(default)]
     without_seeds: bool,
-    /// Make the running config equal to the file, which must have `"reload": "merge"`.
+    /// Make the running config equal to the file.
     #[serde(default)]
     replace: bool,
     /// Apply the file even if no server could hold an item that is served now, and do not wait for

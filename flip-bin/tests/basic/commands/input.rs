@@ -224,7 +224,11 @@ fn run_with_status(status: Value, args: &[&str]) -> Outcome {
             let (code, body) = match head[0].split(' ').nth(1).unwrap() {
                 "/v1/status" => (200, status.to_string()),
                 "/v1/status/watch" => (200, format!("event: error\ndata: {}\n\n", error("slow_reader"))),
-                "/v1/plan" => (422, error("invalid").to_string()),
+                "/v1/plan" => {
+                    let quorum = json!({"needed": 1, "live_voters": 1, "seen": true});
+                    let plan = json!({"what_if": [], "quorum": quorum, "moves": [], "unheld": [], "loads": [], "notes": []});
+                    (200, plan.to_string())
+                }
                 _ => (200, json!({"done": "done"}).to_string()),
             };
             let response = format!("HTTP/1.1 {code} X\r\ncontent-length: {}\r\n\r\n{body}", body.len());

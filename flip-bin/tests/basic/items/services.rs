@@ -179,16 +179,13 @@ fn check_finds_the_mistakes_in_a_group() {
         (json!({ "agent": "Fake", "port": 1 }), "unknown key `port`"),
         (json!({ "agent": "Fake", "timeouts": { "start": 120 } }), "a time such as"),
         (json!({ "unit": "*" }), "the name of one unit"),
-        (json!({ "ip": "10.0.0.256" }), "`ip` must be an address"),
+        (json!({ "ip": "10.0.0.256" }), "expected an IP address"),
     ] {
         let error = Host::new(&json!({ "name": "x", "group": [resource] })).flip(&["check"]).unwrap_err();
         assert!(error.contains(expected), "{error}");
     }
 
-    let host = Host::with_group();
-    host.flip(&["check"]).unwrap();
-    host.write("cluster.json", &host.read("cluster.json").replace(r#""isolated":"drop","#, ""));
-    assert!(host.flip(&["check"]).unwrap_err().contains("briefly active on two servers"));
+    Host::with_group().flip(&["check"]).unwrap();
 }
 
 #[test]

@@ -224,12 +224,6 @@ fn services_details_on_three() -> Result<()> {
 }
 
 #[test]
-#[ignore = "interop"]
-fn older_on_three() -> Result<()> {
-    type_page("older", Start::Three)
-}
-
-#[test]
 #[ignore = "long, because CI has other tests of the watchdog"]
 fn watchdog_on_three() -> Result<()> {
     type_page("watchdog", Start::Three)

@@ -107,7 +107,7 @@ settings! {
         // read, `read_timings_and_local_keys` replaces them by those of its profile and number of
         // servers.
         timing: Timing => flatten(Profile::Balanced.timing(3));
-        rules: ClusterRules => flatten(ClusterRules::default());
+        rules: ClusterRules => flatten(ClusterRules::defaults());
         /// How long a server may hold an item with `"isolated": "drop"` before a majority must
         /// allow it again. When the server dies, the item [waits for this
         /// long](voters.md#leases). The default is 1.6 times `ping_timeout`. Where scripts

@@ -5,8 +5,8 @@
 use jsonc_parser::ast::Value;
 
 use super::span;
+use crate::config::raw;
 use crate::config::source::{ConfigSource, Span};
-use crate::config::{nearest, raw};
 
 /// The endings of the names of secrets, in lower case.
 const SECRET_SUFFIXES: [&str; 10] = [

@@ -52,13 +52,12 @@ fn it_means_what_it_meant() {
 }
 
 #[test]
-fn digests_do_not_change_between_releases() {
+fn all_servers_have_the_same_digests() {
     let config = load_quickly(ORIGINAL, &ConfigOverrides::default()).expect("valid").config;
     let other = load_quickly(ORIGINAL, &ConfigOverrides { id: Some("flip2"), ..ConfigOverrides::default() });
     let other = other.expect("valid").config;
     assert_eq!(config.voters_hash(), other.voters_hash());
     assert_eq!(config.content_hash(), other.content_hash());
-    assert_eq!((config.voters_hash(), config.content_hash()), (84_299_438, 1_912_408_095_249_960_589));
 }
 
 #[test]

@@ -1,10 +1,10 @@
-//! Servers of two releases see the same config: `testdata/released` has configs with the digests
-//! that each release computed, the `content_hash` and the `voters_hash`.
+//! Servers of two releases see the same config: `testdata/released` has configs with the
+//! `content_hash` and the `voters_hash` that the last release computes after the migration.
 
 use super::*;
 use crate::config::{Config, NamedScript, ScriptFileStatus};
 
-const OF_98C8019: &str = include_str!("../testdata/released/98c8019.txt");
+const RELEASED: &str = include_str!("../testdata/released/cad74acb.txt");
 
 /// Returns the configs of a release whose digests are others now.
 fn other_digests(released: &str, digest: fn(&Config) -> u64) -> Vec<&str> {
@@ -19,11 +19,11 @@ fn other_digests(released: &str, digest: fn(&Config) -> u64) -> Vec<&str> {
 }
 
 #[test]
-fn every_release_has_the_same_digests() {
-    assert_eq!(other_digests(OF_98C8019, Config::content_hash), [""; 0]);
+fn the_last_release_has_the_same_digests() {
+    assert_eq!(other_digests(RELEASED, Config::content_hash), [""; 0]);
 }
 
-/// Earlier releases passed keys with these names to scripts as settings.
+/// Scripts have settings with these names, which flip also uses for keys of its own.
 #[test]
 fn settings_of_scripts_keep_their_names() {
     let config = |system: &str, settings: &str| {

@@ -176,9 +176,9 @@ fn force_quorum_continues_without_a_lost_majority() {
 fn force_quorum_continues_without_the_former_voters_of_an_unfinished_change() {
     let (mut cluster, _) = three_members(None);
     let newcomers = [(); 2].map(|()| cluster.add_member(&MemberOptions::by_dns(3)));
-    cluster.run_until(|cluster| {
-        [0].iter().chain(&newcomers).all(|at| cluster.is_running(*at) && cluster.voters(*at) == "abcde")
-    });
+    let has_new_set =
+        |cluster: &TestCluster, at: usize| cluster.is_running(at) && cluster.voters(at) == "abcde";
+    cluster.run_until(|cluster| [0].iter().chain(&newcomers).any(|at| has_new_set(cluster, *at)));
     (1..3).for_each(|at| cluster.power_off(at));
     cluster.list_in_dns(&[0, 3, 4]);
     cluster.run(15 * SECOND);

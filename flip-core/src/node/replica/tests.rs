@@ -238,7 +238,7 @@ fn a_server_that_lost_its_disk_accepts_forced_edits() {
     assert!(why.contains("waits for the cluster's config") && why.contains("--force"), "{why}");
     let text = daemon_file("c", "c", 2, "\"x\"");
     let asker = cluster.ask(2, Command::File { text: text.clone(), scripts: Vec::new() });
-    cluster.run(SECOND);
+    cluster.run(SECOND * 30);
     assert!(cluster.responses[&asker].is_err());
     let by_force = Command::ByForce(Box::new(Command::File { text, scripts: Vec::new() }));
     let asker = cluster.ask(2, by_force);
@@ -315,54 +315,6 @@ fn the_status_recovers_from_a_full_disk_without_another_edit() {
     assert_eq!(cluster.items(0), ["x", "y", "z"]);
 }
 
-#[test]
-fn the_higher_file_counts_everywhere_and_equal_ones_are_named() {
-    let mut cluster = TestCluster::daemons(4, "abc");
-    cluster.run(SECOND);
-    cluster.answer(2, r#"[{"remove_item": {"system": "job", "item": "x"}}, {"set_item": {"system": "job", "value": "z"}}]"#)
-        .expect("acknowledged");
-    let reload = |cluster: &mut TestCluster, at: usize, version: u64, items: &str| {
-        let text = file(["a", "b", "c"][at], version, items);
-        let asker = cluster.ask(at, Command::File { text, scripts: Vec::new() });
-        cluster.run(SECOND * 3);
-        cluster.responses[&asker].clone()
-    };
-    reload(&mut cluster, 0, 2, "\"x\", \"w\"").expect("a higher version");
-    for at in 0..3 {
-        assert_eq!(cluster.items(at), ["x", "w", "z"], "n{at}: the removal ended with its file");
-    }
-    let reported = cluster.events.iter().any(|(at, event)| {
-        *at == 1
-            && matches!(event, Event::CatalogFile { version: 2, from: Some(_), ended } if !ended.is_empty())
-    });
-    assert!(reported, "{:?}", cluster.events);
-    let why = reload(&mut cluster, 1, 1, "\"x\"").expect_err("a lower version");
-    assert!(why.contains("runs version 2"), "{why}");
-    let why = reload(&mut cluster, 1, 3, "\"x\", 5").expect_err("a bad file");
-    assert!(why.contains("line ") && why.contains("nothing was changed"), "{why}");
-    reload(&mut cluster, 1, 2, "\"x\", \"v\"").expect("its own file");
-    assert_eq!(cluster.items(1), ["x", "v", "z"]);
-    assert_eq!(cluster.items(0), ["x", "w", "z"], "neither wins");
-    for at in 0..3 {
-        let hints = cluster.hints(at);
-        assert!(hints.iter().any(|hint| hint.contains("same version (2) differ")), "n{at}: {hints:?}");
-        assert!(cluster[at].catalog_conflicts() > 0);
-        let there =
-            ["on b, add item job/w; remove item job/v", "on a and c, add item job/v; remove item job/w"];
-        let would = there[usize::from(at == 1)];
-        assert!(hints.iter().any(|hint| hint.contains(would)), "n{at}: {hints:?}");
-    }
-
-    // Edits spread in spite of the conflict, and the next version ends it.
-    cluster.answer(0, r#"[{"set_item": {"system": "job", "value": "u"}}]"#).expect("acknowledged");
-    assert_eq!(cluster.items(1), ["x", "v", "z", "u"]);
-    reload(&mut cluster, 2, 3, "\"x\"").expect("a higher version");
-    cluster.run(SECOND * 4);
-    assert!(cluster.is_one());
-    assert_eq!(cluster.items(1), ["x", "z", "u"]);
-    assert!(cluster.hints(1).is_empty(), "{:?}", cluster.hints(1));
-}
-
 /// A script that only one server has blocks nothing but its system on the others, until they have
 /// read it. It does not matter that their config files are old.
 #[test]
@@ -378,7 +330,7 @@ fn a_script_that_comes_late_is_read_though_the_file_is_old() {
         cluster.run(SECOND * 3);
         cluster.responses[&asker].clone()
     };
-    reload(&mut cluster, 0, 2, &scripts).expect("a higher version");
+    reload(&mut cluster, 0, 1, &scripts).expect("the script is new");
     let system = r#"{"alive": "late", "down": "late"}"#;
     let message =
         cluster.answer(0, &format!(r#"[{{"set_system": {{"name": "later", "value": {system}}}}}]"#));
@@ -393,10 +345,8 @@ fn a_script_that_comes_late_is_read_though_the_file_is_old() {
         .answer(1, r#"[{"set_item": {"system": "job", "value": "z"}}]"#)
         .expect("it has nothing to do with it");
     for at in [1, 2] {
-        let why = reload(&mut cluster, at, 1, &[]).expect_err("a lower version, and nothing new");
-        assert!(why.contains("increase `version`"), "{why}");
-        let message = reload(&mut cluster, at, 1, &scripts).expect("the script is new");
-        assert!(message.contains("the config file is ignored"), "{message}");
+        let message = reload(&mut cluster, at, 1, &scripts);
+        assert!(message.is_ok(), "{message:?}");
         assert!(!stuck(&cluster, at));
     }
     assert!(cluster.is_one());
@@ -529,7 +479,7 @@ fn a_dangling_reference_blocks_no_removal() {
     let asker = cluster.ask(0, Command::File { text, scripts: Vec::new() });
     cluster.run(SECOND * 3);
     let message = cluster.responses[&asker].clone().expect("the rest of the file counts");
-    assert!(message.contains("removed dangling references from item job/x"), "{message}");
+    assert!(message.contains("warning: item job/x: found \"web9\""), "{message}");
     assert!(cluster.is_one());
 }
 

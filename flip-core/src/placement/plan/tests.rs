@@ -203,7 +203,8 @@ fn who_could_take_an_item_if_its_holder_died() {
         }),
         ("b and c are standbys of a database", None, |config, now| {
             let item = &mut *config.systems[0].items.edit(0);
-            item.checks = vec![testing::check(CheckKind::Lua { script: "is_leader".into() })];
+            let check = testing::check(CheckKind::Lua { script: "is_leader".into() });
+            item.checks = vec![Check { passes_on: Some(crate::config::checks::PassesOn::One), ..check }];
             let known = now.items.get_mut(&item.id).expect("it is held");
             known.unfit = [(1, Fitness::Unhealthy), (2, Fitness::Unhealthy)].into();
         }),

@@ -4,11 +4,9 @@
 //! This is the weakest containment: a process may leave the group, and only the leader dies with
 //! its parent. In return it needs no privileges, and the command sees the processes of the host.
 
-use std::ffi::OsString;
 use std::io;
 
 use super::child::{ChildMain, CommandExit, fork_and_run, send_signal, set_parent_death_signal, try_wait};
-use super::exec::{CommandSpec, exec_command};
 
 #[derive(Debug)]
 pub(super) struct ProcessGroup {

@@ -210,7 +210,11 @@ const API: &[(&str, &str, &str)] = &[
 ];
 
 /// Native functions that only the prelude and flip's own modules call.
-const INTERNAL: [&str; 9] = [
+const INTERNAL: [&str; 13] = [
+    "codec.base64",
+    "codec.from_base64",
+    "codec.parse_ip",
+    "codec.format_ip",
     "note_secret",
     "read_text",
     "string_find",

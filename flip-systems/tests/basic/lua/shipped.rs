@@ -30,7 +30,7 @@ fn engine() -> Engine {
             scripts.add(script);
         }
     }
-    assert_eq!(scripts.len(), 11);
+    assert_eq!(scripts.len(), 9);
     Engine::new(EngineSetup { scripts, ..EngineSetup::new("web1") }).unwrap()
 }
 

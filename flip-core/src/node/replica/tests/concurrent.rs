@@ -121,8 +121,9 @@ fn a_merge_undoes_no_later_edit() {
         cluster.answer(0, &change("z", &json!({"a": 1}))).expect("acknowledged");
         cluster.answer(0, &later).expect("acknowledged");
         assert_eq!(cluster.settled(&item("z")), expected);
-        let has_log = cluster.catalog(0).records().any(|(key, _)| key.is_patch_log());
-        assert_eq!(has_log, later.contains("change_item"));
+        // One log is that of the cluster's settings, from the migration.
+        let logs = cluster.catalog(0).records().filter(|(key, _)| key.is_patch_log()).count();
+        assert_eq!(logs, 1 + usize::from(later.contains("change_item")));
     }
 }
 
@@ -172,19 +173,6 @@ fn keys_that_are_invalid_together_are_not_merged() {
         catalog.value(&item("z")).is_some_and(|text| !text.contains(r#""a":1,"b":1"#))
     });
     assert_eq!(catalog.value(&item("z")).as_deref(), Some(r#"{"b":1,"name":"z"}"#));
-}
-
-#[test]
-fn a_later_file_ends_the_changes_of_both_sides() {
-    let mut cluster = TestCluster::daemons(4, "abc");
-    cluster.run(SECOND);
-    cluster.cut_off(&[2]);
-    cluster.edit(2, &change("x", &json!({"c": 1})));
-    cluster.answer(0, &change("x", &json!({"a": 1}))).expect("acknowledged");
-    cluster.ask(0, Command::File { text: file("a", 2, "\"x\""), scripts: Vec::new() });
-    cluster.run(SECOND);
-    cluster.answer(0, &change("x", &json!({"b": 1}))).expect("acknowledged");
-    assert_eq!(cluster.settled(&item("x")), json!({"name": "x", "b": 1}));
 }
 
 fn add_server(id: char) -> String {

@@ -39,6 +39,12 @@ fn two_of_three_servers_that_moved_are_found() {
         [1, 2].into_iter().for_each(|at| cluster.start(at));
         cluster.run(SECOND * 8);
         assert!(cluster.is_whole(), "{lost}");
+        if lost {
+            // Without a previous file, nothing tells which of two files has the correction.
+            assert!(cluster.hints(0).iter().any(|hint| hint.contains("flip server set c ip=10.0.0.13")));
+            let edit = r#"[{"change_server": {"id": "c", "change": {"ip": "10.0.0.13"}}}]"#;
+            cluster.answer(0, edit).expect("acknowledged");
+        }
         for at in 0..3 {
             assert_eq!(
                 cluster.addresses(at),
@@ -100,11 +106,11 @@ fn an_older_release_is_asked_to_change_the_configured_address() {
 fn another_port_in_the_config_counts_when_the_daemon_listens_there() {
     let mut cluster = TestCluster::daemons(24, "abc");
     cluster.run(SECOND * 2);
-    let text = cluster.machines[0].file.replace("\"version\": 1", "\"version\": 2");
-    let text = text.replace("\", \"systems\"", "\", \"port\": 2300, \"systems\"");
+    let text = cluster.machines[0].file.replace("\", \"systems\"", "\", \"port\": 2300, \"systems\"");
     let requester = cluster.ask(0, Command::File { text: text.clone(), scripts: Vec::new() });
     cluster.run(SECOND * 5);
     cluster.responses[&requester].as_ref().expect("applied");
+    cluster.machines[0].file = text;
     assert!(cluster.is_whole());
     for at in 0..3 {
         assert_eq!(cluster.addresses(at), ["10.0.0.1:2300", "10.0.0.2:2300", "10.0.0.3:2300"]);

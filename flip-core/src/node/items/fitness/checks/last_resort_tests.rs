@@ -4,9 +4,7 @@ use serde_json::json;
 
 use crate::base::event::{Event, ItemState};
 use crate::config::checks::PassesOn;
-use crate::config::{
-    CheckKind, Config, Failback, IsolationPolicy, RUN_HANDLERS, StartStopCommands, SystemKind, WhenAllFail,
-};
+use crate::config::{CheckKind, Config, Failback, IsolationPolicy, RUN_HANDLERS, SystemKind, WhenAllFail};
 use crate::interface::Input;
 use crate::io::Command;
 use crate::placement::plan::{self, ClusterState, WhatIf};
@@ -330,18 +328,6 @@ fn a_job_that_fails_at_each_start_moves_but_an_address_does_not() {
         assert_eq!(cluster.state(0), if is_job { ItemState::Failing } else { ItemState::Active });
         assert_eq!(cluster.holders().len(), 1);
     }
-}
-
-#[test]
-fn a_planned_move_stops_first_before_it_starts_elsewhere() {
-    let mut cluster = at_home(TestCluster::fixed_config("abc", |config| {
-        config.systems[0].items.edit(0).first =
-            [StartStopCommands { start: "mount".into(), stop: None }].into();
-        config.systems[0].items.edit(0).checks.clear();
-    }));
-    cluster.events.clear();
-    drain(&mut cluster, "a");
-    assert!(matches!(moves(&cluster)[..], [(0, ItemState::Standby), (1 | 2, ItemState::Acquiring)]));
 }
 
 #[test]

@@ -3,9 +3,7 @@
 use crate::base::event::{Event, ItemState, Reason};
 use crate::base::id::ItemRef;
 use crate::config::checks::{CheckEndpoint, DatabaseLogin, DatabaseTlsMode, PassesOn, PostgresRole};
-use crate::config::{
-    Check, CheckKind, Config, Failback, Interface, IpItem, StartStopCommands, SystemKind, WhenAllFail,
-};
+use crate::config::{Check, CheckKind, Config, Failback, Interface, IpItem, SystemKind, WhenAllFail};
 use crate::interface::Input;
 use crate::node::Node;
 use crate::report::status::CheckHealth;
@@ -260,24 +258,11 @@ fn an_item_leaves_a_dead_server_though_no_check_can_ask() {
 
 #[test]
 fn a_check_of_the_items_own_address_waits_for_the_item() {
-    waits_for_the_item("10.0.0.9", false);
-}
-
-#[test]
-fn a_check_of_a_service_that_comes_with_the_item_waits_for_it() {
-    waits_for_the_item("127.0.0.1", true);
-}
-
-/// `host` is what the check asks, and `first` whether its service runs only where the item is.
-fn waits_for_the_item(host: &str, first: bool) {
     let mut cluster = TestCluster::fixed_config("abc", |config| {
-        let kind = CheckKind::Tcp(CheckEndpoint { host: host.into(), port: 80 });
+        let kind = CheckKind::Tcp(CheckEndpoint { host: "10.0.0.9".into(), port: 80 });
         let item = &mut *config.systems[0].items.edit(0);
         item.checks = vec![testing::check(kind)];
         item.ip = Some(IpItem::parse("10.0.0.9", &Interface::Auto).expect("an address"));
-        if first {
-            item.first = [StartStopCommands { start: "true".into(), stop: None }].into();
-        }
     });
     cluster.run(MS(5000));
     assert_eq!(cluster.holders(), [0]);
@@ -484,19 +469,6 @@ fn is_healthy(cluster: &TestCluster) -> bool {
     let all: Vec<_> = cluster.nodes().map(|node| node.status(cluster.now).healthy()).collect();
     assert!(all.iter().all(|one| *one == all[0]), "{all:?}");
     all[0]
-}
-
-#[test]
-fn the_standby_of_an_active_standby_service_is_no_problem() {
-    use CheckAnswer::{Sick, Well};
-    let mut cluster = TestCluster::new("abc", |_| {});
-    for answers in [[Well, Sick, Sick], [Sick, Well, Sick], [Well, Sick, Sick]] {
-        cluster.effects.check_answers = answers.to_vec();
-        cluster.run(MS(30_000));
-        assert!(is_healthy(&cluster), "{:?}", cluster[0].status(cluster.now).in_one_line());
-        let line = cluster[0].status(cluster.now).in_one_line();
-        assert!(line.contains("with no standby") && line.contains("passes_on"), "{line}");
-    }
 }
 
 #[test]

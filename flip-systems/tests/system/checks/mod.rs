@@ -400,7 +400,7 @@ impl Scripts for Script {
             if said.starts_with("hangs") {
                 std::future::pending::<()>().await;
             }
-            Err(said)
+            Err(said.into())
         })
     }
 }

@@ -119,7 +119,7 @@ fn a_firewall_that_was_saved_beside_the_fence_can_be_loaded() {
             table arp flip { set live { type ipv4_addr; }; chain before { }; }";
         nft(&["-f", "-"], &format!("{OWN}\n{before}"));
         let mut config = groups("v0", &[&[V4, "10.9.0.6", "2001:db8:9::6"], &[V6], &["10.9.0.7"]]);
-        config.systems[0].items[2].ip.as_mut().unwrap().parts[0].mac = Some([0, 0, 0x5e, 0, 1, 7]);
+        config.systems[0].items.edit(2).ip.as_mut().unwrap().parts[0].mac = Some([0, 0, 0x5e, 0, 1, 7]);
         let systems = Systems::open(&config).unwrap();
         for at in 0..3 {
             take_leased(&systems, at).await;

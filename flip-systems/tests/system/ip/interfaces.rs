@@ -16,12 +16,12 @@ use crate::support::net::*;
 const MAC: [u8; 6] = [0, 0, 0x5e, 0, 1, 7];
 const MAC_TEXT: &str = "00:00:5e:00:01:07";
 
-fn ips(config: &mut Config) -> impl Iterator<Item = &mut IpItem> {
-    config.systems[0].items.iter_mut().filter_map(|item| item.ip.as_mut())
+fn change_ips(config: &mut Config, mut change: impl FnMut(&mut IpItem)) {
+    config.systems[0].items.update_all(|item| item.ip.iter_mut().for_each(&mut change));
 }
 
 fn with_mac(mut config: Config) -> Config {
-    ips(&mut config).flat_map(|ip| &mut ip.parts).for_each(|part| part.mac = Some(MAC));
+    change_ips(&mut config, |ip| ip.parts.iter_mut().for_each(|part| part.mac = Some(MAC)));
     config
 }
 
@@ -248,7 +248,7 @@ fn a_virtual_address_is_never_the_source_of_a_connection() {
             groups("v0", &[&[V4], &[V6], &["10.9.0.6/24"], &["2001:db8:9::6/64"], &["10.9.0.7/28"]]);
         // Its network is a part of the host's. Without `noprefixroute` the kernel would add a route
         // to it with this address as the source.
-        ips(&mut config).last().unwrap().parts[0].noprefixroute = true;
+        config.systems[0].items.edit(4).ip.as_mut().unwrap().parts[0].noprefixroute = true;
         a.open(&config);
         for item in 0..5 {
             a.alive(item).unwrap();
@@ -275,7 +275,7 @@ fn a_virtual_address_is_never_the_source_of_a_connection() {
         // again soon after it was added anew.
         let mut config = groups("v0", &[&[V4]]);
         for scope in [Ipv4Scope::Global, Ipv4Scope::Host] {
-            ips(&mut config).for_each(|ip| ip.parts[0].scope = scope);
+            change_ips(&mut config, |ip| ip.parts[0].scope = scope);
             a.run(|| {
                 ip("addr flush dev v0");
                 ip("addr add 10.9.0.1/24 dev v0");
@@ -525,7 +525,7 @@ fn routes_of_an_earlier_life_are_found_by_their_number() {
         );
         drop(systems);
         let mut other = config.clone();
-        other.systems[0].items.remove(0);
+        other.systems[0].items.rewrite(|items| items.remove(0));
         let systems = Systems::open(&other).unwrap();
         assert_eq!(here(&systems).await, [true]);
         assert_eq!((ip("route show table 100 proto 102"), rules()), (String::new(), 1));

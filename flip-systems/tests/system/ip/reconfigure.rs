@@ -66,7 +66,9 @@ fn created(address: &str) -> Option<u32> {
 }
 
 fn ip_item(system: &str, text: &str) -> Item {
-    Item { ip: IpItem::parse(text, &Interface::of("v0")).ok(), ..Item::plain(system, text) }
+    let mut item = Item::plain(system, text);
+    item.ip = IpItem::parse(text, &Interface::of("v0")).ok();
+    item
 }
 
 /// Returns a config with these items, and optionally a second system with others.

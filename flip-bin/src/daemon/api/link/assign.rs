@@ -8,14 +8,12 @@ use std::net::IpAddr;
 
 use flip_core::catalog::{Catalog, CatalogKey, Edit};
 use flip_core::config::{Config, Item, SystemKind};
-use flip_core::status::Status;
 use serde_json::{Map, Value};
 
 use super::ip::{self, LinkHealthCheck, NewLinkIp};
 use super::replication::submit_edits;
 use super::{IpSystemQuery, LinkApiError, find_ip_system};
 use crate::daemon::api::ApiState;
-use crate::daemon::api::status::current_status;
 
 pub(super) struct AssignedIp {
     /// LINK's id of the IP, which is also the name of the item.

@@ -270,7 +270,7 @@ async fn only_a_handler_of_run_fails_the_leave_by_ignoring_its_revocation() {
 #[tokio::test(start_paused = true)]
 async fn times_without_a_limit_are_refused() {
     let net = network(7);
-    let refused = member(&net, 1).watchdog(Duration::ZERO).join().await.unwrap_err();
+    let refused = member(&net, 1).deadlock_timeout(Duration::ZERO).join().await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::InvalidInput);
 
     let cluster = member(&net, 1).seeds([""]).join().await.unwrap();

@@ -7,7 +7,6 @@ mod recorded;
 mod rolling;
 mod voters;
 
-use std::io::Read as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Instant;

@@ -8,7 +8,7 @@ use flip_core::internal::sim::{
     ChurnPlan, ChurnStep, ChurnWorld, Departure, Disk, ITEMS, Request, compute_placement, founder_file,
     name_of, observe_token, set_vote, voter_set_number,
 };
-use flip_core::sim::{ChurnCase, SimProtocol};
+use flip_core::sim::{ChurnCase, };
 use flip_core::{Command, Node};
 
 /// Returns the broken promises of a case, with the end of its timeline.

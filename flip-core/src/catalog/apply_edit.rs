@@ -321,7 +321,7 @@ impl CatalogTransaction {
     }
 }
 
-/// A freeze in its stored form. Older releases ignore unknown fields.
+/// A freeze in its stored form.
 #[derive(Deserialize, Serialize)]
 pub(super) struct StoredFreeze {
     #[serde(flatten)]

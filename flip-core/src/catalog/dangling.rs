@@ -1,9 +1,8 @@
 //! Removes dangling references from the catalog. A reference dangles if an entry names a server or
 //! a system that was removed, or a server that has left the entry's system.
 //!
-//! In this release such a name matches nothing, and causes a warning. Earlier releases reject a
-//! config that has one. So an edit or a config file that removes something also cleans these keys,
-//! in the same transaction:
+//! Such a name matches nothing, and causes a warning. So an edit or a config file that removes
+//! something also cleans these keys, in the same transaction:
 //!
 //! | entry | keys |
 //! | --- | --- |

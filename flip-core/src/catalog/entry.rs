@@ -104,23 +104,20 @@ impl<'k> HomeKey<'k> {
 }
 
 impl CatalogKey {
-    /// Returns the key for the server where an item stays away from its home (`failback`). Servers
-    /// of older releases take it for the home of an unknown item, so they store it and pass it on.
+    /// Returns the key for the server where an item stays away from its home (`failback`).
     #[must_use]
     pub fn stay(system: &str, item: &str) -> Self {
         HomeKey::Stay { system, item }.encode()
     }
 
     /// Returns the key for the server that an operator chose as an item's home (`flip move`). While
-    /// it is the home, no server that joins takes the item. Older releases keep this key too, as
-    /// they do with [`CatalogKey::stay`].
+    /// it is the home, no server that joins takes the item.
     #[must_use]
     pub fn chosen(system: &str, item: &str) -> Self {
         HomeKey::Chosen { system, item }.encode()
     }
 
-    /// Returns the key for a freeze of the whole cluster. Older releases keep it too, as they do
-    /// with [`CatalogKey::stay`].
+    /// Returns the key for a freeze of the whole cluster.
     #[must_use]
     pub fn frozen() -> Self {
         HomeKey::Freeze.encode()

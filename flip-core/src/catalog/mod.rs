@@ -11,7 +11,7 @@
 //!   hides an entry of the file is *bound* to the file's version, and expires when a higher version
 //!   takes effect. A record that adds an entry stays until an edit removes the entry.
 //!
-//! With `"reload": "merge"`, the file layer stays the cluster's first file, and later files become
+//! The file layer stays the cluster's first file, and later files become
 //! records (`merge`).
 //!
 //! A change becomes a running config in three steps:

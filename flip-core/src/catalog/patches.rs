@@ -141,7 +141,7 @@ impl CatalogTransaction {
             && tombstone.stamp > note.stamp
         {
             // The entry is removed, so its log goes too. The server that removed the entry did not
-            // know this log, or runs an older release. A bound log expires with its file instead.
+            // know this log. A bound log expires with its file instead.
             // And the log's tombstone must lie above the floor.
             if note.bound.is_none() && tombstone.stamp.count > catalog.floor() {
                 self.remove(catalog, log_key, tombstone.stamp);

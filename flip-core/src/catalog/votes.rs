@@ -253,7 +253,7 @@ const DESIRED_VOTE_NOTE: &str = "desired vote of ";
 struct DesiredVote {
     votes: bool,
     /// The founding in which the choice was made. The choice does not outlast that founding,
-    /// because older releases change the voters without updating this note.
+    /// because a new one sets the voters without updating this note.
     founding: u64,
     /// The version of the config file at the time. A later one that lists the voters prevails.
     version: u64,

@@ -209,9 +209,8 @@ impl<'p> ConstraintResolver<'p> {
         preferred
     }
 
-    /// Returns whether the key `servers` of an item constrains its placement. Earlier releases
-    /// passed it to scripts as a setting, so with scripts it counts only if the system has the key
-    /// too.
+    /// Returns whether the key `servers` of an item constrains its placement. A script may
+    /// have a setting of that name, so with scripts it counts only if the system has the key too.
     pub(super) fn is_servers_key_a_constraint(&self, item: &ParsedItem) -> bool {
         let Some(ids) = &item.constraints.servers else { return false };
         let can_be_constraint = self.system.servers.is_some() || !self.has_user_handler();

@@ -20,12 +20,12 @@ use super::{ItemPolicy, failback, reference};
 
 const EXPECTED: &str = "an item: a string, or an object with the key `name`";
 
-/// Keys of an item that earlier releases passed to hooks as settings. Hooks still get them.
-const LEGACY_SCRIPT_KEYS: &[&str] = &["servers", "apart"];
+/// Keys of an item that may also be settings of its hooks, which therefore get them.
+const SHARED_KEYS: &[&str] = &["servers", "apart"];
 
 /// Returns whether a key of an item is a setting for its hooks.
 pub(super) fn is_hook_setting(key: &str) -> bool {
-    LEGACY_SCRIPT_KEYS.contains(&key) || !reference::keys_at(&["items"]).contains(&key)
+    SHARED_KEYS.contains(&key) || !reference::keys_at(&["items"]).contains(&key)
 }
 
 /// Reads one entry of `data`. `policy` is that of the system, which the item inherits.
@@ -46,7 +46,7 @@ fn read_object(node: &JsonNode, policy: ItemPolicy, problems: &mut Problems) -> 
         fields.report_missing("name", "the name of the item", help.into(), problems);
     }
 
-    // Earlier releases passed `failback` to hooks, so an unknown value is a setting for them.
+    // Hooks may have a setting `failback`, so an unknown value is left to them.
     let failback_for_hooks = fields.remove_if("failback", |node| !failback::is_failback_value(node));
     // They did so with a delay that has a unit, too. It controls failback now, and hooks still get it.
     let has_former_setting = fields.get("failback").is_some_and(failback::is_delay_with_unit);
@@ -60,9 +60,9 @@ fn read_object(node: &JsonNode, policy: ItemPolicy, problems: &mut Problems) -> 
         problems.warning(&node.at, message, help);
     }
 
-    // Earlier releases passed these keys to hooks too. So a value that is no list of names is not
+    // Hooks may have settings with these names. So a value that is no list of names is not
     // an error, but is hidden from the parser and left to the hooks.
-    for key in LEGACY_SCRIPT_KEYS {
+    for key in SHARED_KEYS {
         fields.remove_if(key, |node| !is_list_of_names(node.value));
     }
 

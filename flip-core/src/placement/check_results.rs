@@ -52,6 +52,6 @@ mod tests {
         assert_eq!(best(&["--", "+-", "+-"]), Some(vec![1, 2]));
         assert_eq!(best(&["+-", "+-"]), Some(vec![0, 1]));
         assert_eq!(best(&["-+", "+-"]), None, "neither is better");
-        assert_eq!(best(&["--", "+-", "++"]), None, "the last one runs an older release");
+        assert_eq!(best(&["--", "+-", "++"]), None, "the last one reports no results");
     }
 }

@@ -51,9 +51,8 @@ pub struct StoredSiteState {
     /// The longest lease that the node may have promised.
     #[serde(default)]
     pub lease_ms: u64,
-    /// The node's state as a voter; empty before its first write. `None` means that a leader of an
-    /// older release wrote this state. Such a leader drops the field, which is right, because it
-    /// may change the voters without updating the field.
+    /// The node's state as a voter; empty before its first write. `None` in a state from before
+    /// 0.1.2, which has no voter set.
     #[serde(default)]
     pub voters: Option<Base64Bytes>,
 }

@@ -245,7 +245,6 @@ fn the_file_of_a_pair_may_rely_on_a_third_voter_that_has_joined() {
 
     local.flip(0, &["check"]).ok().prints("3 voters, quorum 2");
     local.flip(0, &["reload"]).ok();
-    local.flip(0, &["check", "--downgrade-to", "0.1.2"]).exits(2).warns("requires a majority");
 
     local.kill(1).unwrap();
     local.start(1).unwrap();

@@ -223,7 +223,7 @@ fn a_file_with_a_higher_version_brings_the_config_back() {
     config["servers"]["h3"]["systems"] = json!([]);
     type_line(&cluster, "flip item add ip 10.77.0.210 && flip system remove ip");
     wait_until_unheld(&cluster);
-    // `cluster::file_edits` has `--replace`. This file is of an older edition, so it needs a `version`.
+    // `cluster::file_edits` has `--replace`.
     let [_, dry_run, add, set] = code("A system was removed by mistake.");
     let [reload] = code("A wrong config file was loaded.");
     let output = type_line(&cluster, &reload);

@@ -1,5 +1,5 @@
 //! In a cluster of two releases, items move as they should, and no daemon's level is better than
-//! the truth. The older release publishes no kinds of faults, and waits for no better server.
+//! the truth.
 
 use std::collections::BTreeSet;
 use std::fs;

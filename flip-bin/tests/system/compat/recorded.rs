@@ -130,7 +130,14 @@ fn the_clusters_of_cad74acb_export_the_configs_that_they_had() {
             let mut command = Command::new(flip());
             command.args(["export", "--id", ids[0], "--state-dir"]).arg(dir.path()).run().stdout
         };
-        until("the recorded config", TIMEOUT, exported, || exported() == read(RELEASE, export));
+        // The migration adds the edition, and a file needs no `version`.
+        let comparable = |text: &str| {
+            let mut root: Map<String, Value> = serde_json::from_str(text).unwrap_or_default();
+            root.retain(|key, _| key != "edition" && key != "version");
+            root
+        };
+        let expected = comparable(&read(RELEASE, export));
+        until("the recorded config", TIMEOUT, exported, || comparable(&exported()) == expected);
     }
 }
 
@@ -140,7 +147,8 @@ fn the_clusters_of_cad74acb_export_the_configs_that_they_had() {
 fn the_other_recorded_servers_keep_their_configs() {
     let sites = [("dc-2.json", "d"), ("dc-3.json", "e")];
     let named = [("named.json", "g"), ("named.json", "h")];
-    let joined = [("f.json", "f"), ("g.json", "g")];
+    // The server `g` of this release was removed, so it only asks to join again.
+    let joined = [("f.json", "f")];
     for (release, others) in
         [("22b1e62", &[][..]), ("f5c25d62", &named), ("2efe4220", &named), ("cad74acb", &joined)]
     {
@@ -173,23 +181,18 @@ fn the_other_recorded_servers_keep_their_configs() {
 #[test]
 #[ignore = "system"]
 fn a_state_without_a_voter_set_waits_for_all_servers() {
-    for release in ["98c8019", "a7e94e9", "a547dcd"] {
-        let dir = tempfile::tempdir().unwrap();
-        restore(&recorded(release, "state"), dir.path());
-        let (lab, config) = (Lab::new(1).unwrap(), recorded(release, "cluster.json"));
-        check(&lab, &config, dir.path()).exits(2).says("has not agreed on its voters");
+    let dir = tempfile::tempdir().unwrap();
+    restore(&recorded("98c8019", "state"), dir.path());
+    let (lab, config) = (Lab::new(1).unwrap(), recorded("98c8019", "cluster.json"));
+    check(&lab, &config, dir.path()).exits(2).says("has not agreed on its voters");
 
-        let is_migrating = |id| peek_voter_state(&dir.path().join(id)).unwrap().is_migrating();
-        let mut daemons = Vec::from(["a", "b"].map(|id| start_recorded(&lab, &config, id, dir.path())));
-        let socket = dir.path().join("a/flip.sock");
-        until("two servers", TIMEOUT, String::new, || {
-            Watch::get(&socket, TIMEOUT).is_ok_and(|status| status.live == 2 && status.has_quorum)
-        });
-        until("the stored state", TIMEOUT, String::new, || is_migrating("a") && is_migrating("b"));
+    let _daemons = ["a", "b"].map(|id| start_recorded(&lab, &config, id, dir.path()));
+    let status = || format!("{:?}", Watch::get(&dir.path().join("a/flip.sock"), TIMEOUT));
+    until("the hint", TIMEOUT, status, || status().contains("waits for all servers; c does not answer"));
 
-        daemons.push(start_recorded(&lab, &config, "c", dir.path()));
-        until("a voter set", TIMEOUT, String::new, || !["a", "b", "c"].into_iter().any(is_migrating));
-    }
+    let _last = start_recorded(&lab, &config, "c", dir.path());
+    let is_migrating = |id| peek_voter_state(&dir.path().join(id)).unwrap().is_migrating();
+    until("a voter set", TIMEOUT, status, || !["a", "b", "c"].into_iter().any(is_migrating));
 }
 
 #[test]
@@ -233,7 +236,11 @@ fn opens(release: &str) {
         status
             .items
             .iter()
-            .map(|item| (item.item.clone(), item.prefer.clone(), item.wanted.clone()))
+            .map(|item| {
+                // An item with `first` is kept, but not served.
+                let wanted = (item.system != "first").then(|| item.wanted.clone());
+                (item.item.clone(), item.prefer.clone(), wanted)
+            })
             .collect()
     };
     until(
@@ -253,6 +260,10 @@ fn opens(release: &str) {
     );
     let now = now.take().unwrap();
     assert!(now.generation > then.generation);
+    if now.items.iter().any(|item| item.system == "first") {
+        let status = || get(&socket, "/v1/status");
+        until("the reason", TIMEOUT, status, || status().contains("`first` is no longer run"));
+    }
     let drained = |status: &Status| -> Vec<_> {
         status.members.iter().filter(|member| member.drained).map(|member| member.id.clone()).collect()
     };

@@ -18,8 +18,8 @@ pub(crate) struct ConflictingFile {
     pub(crate) hash: u64,
     /// None until that server has sent it.
     pub(crate) file: Option<FileLayer>,
-    /// True if that server has answered a request for the file with this hash. An earlier release
-    /// answers without the file, and must not be asked again and again.
+    /// True if that server has answered a request for the file with this hash. It is not asked
+    /// again, also if the answer lacked the file.
     answered: bool,
 }
 

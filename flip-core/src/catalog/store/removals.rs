@@ -3,7 +3,7 @@
 //! apart, so `carry_over` needs the times.
 //!
 //! Each server has a list of its own, which no digest covers. It is stored, and sent to joining
-//! servers, as tombstones below the floor. Older releases drop those.
+//! servers, as tombstones below the floor.
 
 use super::Catalog;
 use crate::base::sorted_map::SortedMap;

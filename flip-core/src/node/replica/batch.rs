@@ -42,7 +42,7 @@ const STAMPS_PER_MS: u64 = 1_000;
 #[derive(Clone, Default)]
 pub(crate) struct StagedFile {
     file: Option<FileLayer>,
-    /// A file with `"reload": "merge"`, whose changes became an edit.
+    /// A file, whose changes became an edit.
     pub(super) merged: Option<FileLayer>,
     pub(super) local: Option<LocalSettings>,
 }

@@ -246,7 +246,7 @@ enum RequestedChange {
     },
     /// The file of a server that joins, which has only settings of that server: its text and scripts.
     LocalFile(String, Vec<ResolvedScript>),
-    /// A file with `"reload": "merge"`.
+    /// A file.
     MergeFile(Box<file_merge::MergeRequest>),
     /// Copies the voters on which the servers have agreed into the config.
     CopyVoters(Vec<String>),

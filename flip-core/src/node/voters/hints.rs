@@ -24,8 +24,7 @@ use crate::rules::lease::quarantine_duration;
 impl VoterAgreement {
     /// Returns whether a change of the voters is under way or still to come. That is so while the
     /// set is not settled, while a voter runs with another disk than the set names, and while the
-    /// running config has other voters than `wanted`, the config in the catalog. Older releases go
-    /// by the catalog's list (rule V17 in `rules::voters`).
+    /// running config has other voters than `wanted`, the config in the catalog.
     pub(crate) fn is_changing(&self, base: &LowerLayers, wanted: &Config) -> bool {
         let Some(set) = self.set() else { return false };
         !set.is_settled()

@@ -81,7 +81,7 @@ impl VoterAgreement {
         let promises_ms =
             u32::try_from(millis(promises) + u64::from(!promises.is_zero())).unwrap_or(u32::MAX);
 
-        // This keeps older releases too from giving an abstainer a seat.
+        // This keeps the others from giving an abstainer a seat.
         let has_seat = self.set().is_some_and(|set| set.involves(&base.cx.config.my().id));
         let is_willing = has_seat || !abstains(replica);
 

@@ -15,7 +15,7 @@ enum Scenario {
     Mixed,
     /// Without faults, all servers are replaced by new ones. No lease may be lost.
     Replacement,
-    /// The servers are upgraded, their voters change, and they go back to the older release.
+    /// The servers begin without a voter set, and their voters change.
     Upgrade,
     /// A majority is lost, and an operator goes on with `--force`.
     Disaster,

@@ -114,7 +114,7 @@ fn a_leftover_that_expires_during_the_start_blocks_no_other_address() {
 fn a_firewall_that_was_saved_beside_the_fence_can_be_loaded() {
     in_namespace(|| async {
         const OWN: &str = "table inet own { chain input { type filter hook input priority 0; }; }";
-        // An earlier release left a table of another form.
+        // There is a table of another form.
         let before = "table inet flip { set live { type ipv4_addr; }; chain before { }; }
             table arp flip { set live { type ipv4_addr; }; chain before { }; }";
         nft(&["-f", "-"], &format!("{OWN}\n{before}"));

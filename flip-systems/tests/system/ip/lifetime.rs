@@ -264,20 +264,6 @@ fn what_somebody_else_put_there_is_not_refreshed() {
     });
 }
 
-/// An earlier release would have added it like this.
-#[test]
-#[ignore = "system"]
-fn an_address_with_its_network_of_an_earlier_release_becomes_one_of_this() {
-    in_namespace(|| async {
-        ip("addr add 10.9.0.5/24 dev v0 label v0:flip");
-        let systems = Systems::open(&config("v0", &["10.9.0.5/24"])).unwrap();
-        assert_eq!(here(&systems).await, [true]);
-        bring(&systems, 0, lasting(60)).await.unwrap();
-        let shown = bound("v0", V4);
-        assert_eq!((shown.len(), &shown[0]["prefixlen"]), (1, &32.into()));
-    });
-}
-
 /// It shares the route of its network with the host's own address, and the kernel would limit the
 /// lifetime of that route, too.
 #[test]

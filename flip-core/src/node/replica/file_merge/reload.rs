@@ -1,9 +1,8 @@
-//! Handles `flip reload` of a config file with `"reload": "merge"`, whose changes become an edit of
+//! Handles `flip reload` of a config file, whose changes become an edit of
 //! the catalog. The reload first waits until this server has pulled the latest edits from the
 //! voters, because the file is compared with those. Then it is queued like any other edit. It fails
 //! if too few voters answer before its deadline.
 //!
-//! A file with `"reload": "replace"` needs no comparison, and is queued at once.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Merges the config file with which this server has started (`"reload": "merge"`) into the
+//! Merges the config file with which this server has started into the
 //! catalog. The server runs its stored config meanwhile. The file is *unmerged* until its changes
 //! are stored, and then counts as *loaded*.
 //!

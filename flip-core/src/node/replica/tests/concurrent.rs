@@ -141,7 +141,7 @@ fn two_patches() -> (Catalog, [Vec<catalog::CatalogEntry>; 2]) {
     (cluster.catalog(0).clone(), patches)
 }
 
-/// The pages of a pull may separate an entry from its log. An older release writes no log.
+/// The pages of a pull may separate an entry from its log.
 #[test]
 fn records_merge_in_any_order_and_yield_to_an_older_release() {
     let (start, patches) = two_patches();

@@ -84,7 +84,7 @@ fn all_servers_that_moved_are_found() {
     }
 }
 
-/// An older release believes the config alone. It is asked to change it, by stream.
+/// A server that believes the config alone is asked to change it, by stream.
 #[test]
 fn an_older_release_is_asked_to_change_the_configured_address() {
     let mut cluster = TestCluster::daemons(23, "abc");

@@ -83,9 +83,9 @@ pub enum Input<'a> {
     /// The result of an [`Output::Hook`] or an [`Effect::Post`]. An error is one line for the
     /// operator.
     HookDone { hook: u64, result: Result<(), String> },
-    /// An `alive` hook asks for a delay, right before its [`Self::HookDone`]. After an error, that is
-    /// the time until `alive` is called again (`flip.later`). After a success, it is the time until
-    /// `observe` is called.
+    /// An `alive` hook asks for a delay, right before its [`Self::HookDone`]. After an error, that
+    /// is the time until `alive` is called again (`flip.later`). After a success, it is the time
+    /// until `observe` is called.
     HookDelay { hook: u64, delay: Duration },
     /// The result of an [`Effect::Refresh`]. It comes before any other input. `gone` has the
     /// positions of the items that are no longer on this host.

@@ -1,4 +1,5 @@
-//! The commands, calls and results that [`Input`](crate::Input) and [`Output`](crate::Output) carry.
+//! The commands, calls and results that [`Input`](crate::Input) and [`Output`](crate::Output)
+//! carry.
 //!
 //! A *position* is an index into the lists of the present config. Rules such as R6 are in
 //! `docs/internals/guarantees.md`.

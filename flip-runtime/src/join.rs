@@ -1,5 +1,5 @@
-//! The client side of the join protocol: [`catalog`] fetches a cluster's catalog, and [`ask_program`]
-//! sends a request to the program that runs another node.
+//! The client side of the join protocol: [`catalog`] fetches a cluster's catalog, and
+//! [`ask_program`] sends a request to the program that runs another node.
 //!
 //! This file has the helpers that they share.
 

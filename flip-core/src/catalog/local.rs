@@ -209,7 +209,8 @@ impl LocalSettings {
         self.bootstrap.as_ref()
     }
 
-    /// Returns whether an operator writes this server's file. The library and a federation make theirs.
+    /// Returns whether an operator writes this server's file. The library and a federation make
+    /// theirs.
     pub(crate) const fn has_operator_file(&self) -> bool {
         (self.joins || self.lists_servers) && self.library.is_none()
     }

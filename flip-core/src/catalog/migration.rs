@@ -1,9 +1,10 @@
-//! Gives a catalog the key `"edition": 2028`, with which 0.1.5 reads it as this release does. This is
-//! the only place that knows a default of an earlier release.
+//! Gives a catalog the key `"edition": 2028`, with which 0.1.5 reads it as this release does. This
+//! is the only place that knows a default of an earlier release.
 //!
-//! The first file is stored as it was written, because a server of 0.1.5 with the same file must get
-//! the same base. `node::replica::migration` then makes one edit. Where a new default would do harm
-//! to a catalog that is in use, that edit *pins* the old one, by a value that both releases read alike:
+//! The first file is stored as it was written, because a server of 0.1.5 with the same file must
+//! get the same base. `node::replica::migration` then makes one edit. Where a new default would do
+//! harm to a catalog that is in use, that edit *pins* the old one, by a value that both releases
+//! read alike:
 //!
 //! | catalog | the edit also |
 //! | --- | --- |
@@ -11,8 +12,8 @@
 //! | inherited, before 2028 | marks each system whose scripts may answer by returning nothing |
 //! | of the library or a federation | pins `spread_systems` and `drained_as_last_resort` |
 //!
-//! A catalog is *inherited* if an earlier release may have run it. Until the edit is made, the config
-//! is composed with the pins and with the old homes, so that the edit moves no item.
+//! A catalog is *inherited* if an earlier release may have run it. Until the edit is made, the
+//! config is composed with the pins and with the old homes, so that the edit moves no item.
 
 mod role_words;
 #[cfg(test)]
@@ -114,7 +115,8 @@ fn pin_check(check: &Value) -> Value {
 }
 
 impl EffectiveEntries {
-    /// Returns the entries from which the config is composed: with the pins, if the edit is still due.
+    /// Returns the entries from which the config is composed: with the pins, if the edit is still
+    /// due.
     pub(super) fn with_pins(&self, local: &LocalSettings) -> Cow<'_, Self> {
         let Some(Migration { cluster, checks, silent_systems }) = Migration::of(self, local) else {
             return Cow::Borrowed(self);

@@ -64,7 +64,7 @@ pub struct Catalog {
     pub(crate) own_files: OwnFiles,
 }
 
-/// The config files of a server. Such a file does not replace the file
+/// The config files of a server. A later file does not replace the file
 /// layer: its changes become edits of the catalog.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OwnFiles {

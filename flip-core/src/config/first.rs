@@ -1,5 +1,6 @@
 //! The key `first` of an address, which 0.1.5 ran as shell commands before it added the address.
-//! Stored configs have it, so it is still read, and counts in the digest. Such an item is not served.
+//! Stored configs have it, so it is still read, and counts in the digest. Such an item is not
+//! served.
 //!
 //! `rows.rs` explains the syntax of `settings!`.
 

@@ -30,7 +30,8 @@ pub enum StoredVoterState {
 }
 
 impl StoredVoterState {
-    /// Returns whether the cluster has yet to agree on its first voters, for which it needs all members.
+    /// Returns whether the cluster has yet to agree on its first voters, for which it needs all
+    /// members.
     #[must_use]
     pub fn is_migrating(&self) -> bool {
         match self {

@@ -27,8 +27,8 @@ enum DryRun {
     NotAsked(String),
 }
 
-/// Returns the last lines of the summary, with the effect of a reload. `stored` is the catalog in this server's state dir, if this user
-/// may read that.
+/// Returns the last lines of the summary, with the effect of a reload. `stored` is the catalog in
+/// this server's state dir, if this user may read that.
 ///
 /// # Errors
 /// The message for the operator, if a reload would refuse the file.

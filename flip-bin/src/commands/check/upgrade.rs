@@ -11,7 +11,8 @@ use crate::client::ApiClient;
 use crate::config::EffectiveConfig;
 use crate::paths;
 
-/// In 0.1.5, these handlers differ from that of `services`, so the two releases disagree on the config.
+/// In 0.1.5, these handlers differ from that of `services`, so the two releases disagree on the
+/// config.
 const RENAMED_HANDLERS: [&str; 2] = ["systemd", "ocf"];
 
 /// Returns an error for each step that is still to do.

@@ -59,7 +59,8 @@ impl CommandSupervisor<'_> {
     }
 
     /// Returns how long to wait for an event if no deadline comes first. Two things need polling:
-    /// reconnecting to the daemon, and checking whether another server holds the item (`--no-wait`).
+    /// reconnecting to the daemon, and checking whether another server holds the item
+    /// (`--no-wait`).
     fn poll_interval(&self) -> Duration {
         if self.connection.is_none() {
             RECONNECT_INTERVAL

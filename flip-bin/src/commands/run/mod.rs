@@ -274,8 +274,8 @@ impl CommandSupervisor<'_> {
         self.arm_kill_timer(deadline)?;
         supervisor::set_fencing_token(token);
 
-        // A `--no-wait` job often signals a service on its host, which a PID namespace would prevent.
-        // Without a lease, a process group is enough to contain the job.
+        // A `--no-wait` job often signals a service on its host, which a PID namespace would
+        // prevent. Without a lease, a process group is enough to contain the job.
         let needs_host_pids = self.args.no_wait && deadline.until.is_none();
         let containment = if needs_host_pids { Containment::Group } else { containment };
         let processes = ProcessTree::start(spec, containment).context("cannot start the command")?;

@@ -216,7 +216,8 @@ fn start_recorded(lab: &Lab, config: &Path, id: &str, state_dir: &Path) -> Proce
     lab.spawn(command).unwrap()
 }
 
-/// Starts three servers of a release, with edits, a drained server and a second key, as this version.
+/// Starts three servers of a release, with edits, a drained server and a second key, as this
+/// version.
 fn opens(release: &str) {
     let dir = tempfile::tempdir().unwrap();
     restore(&recorded(release, "state"), dir.path());

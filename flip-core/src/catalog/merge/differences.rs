@@ -1,4 +1,4 @@
-//! Compares the running config with a file. Such a file changes only
+//! Compares the running config with a file. A file changes only
 //! what its author has edited, so differences may remain. `edit_to_equal` removes them for `flip
 //! reload --replace`, and `differences_from` tells the operator where each comes from.
 //!

@@ -15,8 +15,8 @@
 //! | `latest file` | the hash of the file that was merged last, and the highest `version` |
 //!
 //! Each key has a note of its own, so that concurrent changes of one entry do not overwrite each
-//! other. All of them expire if a server of 0.1.5 replaces the base by a higher version, as do the edits
-//! that they describe.
+//! other. All of them expire if a server of 0.1.5 replaces the base by a higher version, as do the
+//! edits that they describe.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! The dry run of a reload, for a config file. Such a file changes only
+//! The dry run of a reload. A config file changes only
 //! what its author has edited in it. So besides these changes, the preview lists where the running
 //! config would still differ from the file, because of commands or the files of other servers.
 

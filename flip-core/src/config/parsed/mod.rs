@@ -153,7 +153,8 @@ settings! {
         join_systems: Option<Vec<LocatedValue<String>>> = "join_systems",
             Optional(Custom("an array of system names", join::read_join_systems)), r#"["ip"]"#,
             default_text "such a server does not start";
-        /// Has no effect: a reload or a start always applies [what was changed in the file](change-config.md#edit-the-file).
+        /// Has no effect: a reload or a start always applies [what was changed in the
+        /// file](change-config.md#edit-the-file).
         reload: Option<()> = "reload", Optional(Custom("`\"merge\"`", read_reload)), r#""merge""#;
         /// The lowest level that is logged; `fatal` logs only the error that stops the daemon.
         /// `--log-level` overrides it.

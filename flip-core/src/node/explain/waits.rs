@@ -135,7 +135,8 @@ impl Observer<'_> {
         let from = cx.server_name(holder);
         let to = self.server_names(successors.iter().copied());
         // An item that needs a lease must be released before its successor takes it. Any other
-        // item stays until a successor has it (`Handover`), and then until the move has been announced (`Lingers`).
+        // item stays until a successor has it (`Handover`), and then until the move has been
+        // announced (`Lingers`).
         let releases_first = self.base.needs_lease(at);
 
         // Other servers do not report what they wait for.

@@ -64,7 +64,8 @@ impl NodeLeases {
             let before = previous.and_then(|set| set.all_voters().find(|voter| voter.name == *name));
             if before.is_none_or(|voter| voter.disk != Some(*disk)) {
                 // That server's grants came from another disk, so they no longer count.
-                // `grants_count_from` makes this node also ignore those that are still on their way.
+                // `grants_count_from` makes this node also ignore those that are still on their
+                // way.
                 self.holder.forget_grants(*server);
                 self.shared.map_granters(|voter| Some(voter).filter(|voter| voter != server));
                 self.grants_count_from = cx.now;

@@ -13,8 +13,8 @@
 //! - `on_config_hashes` gets both hashes from the periodic comparison of states, and warns the
 //!   operator only of a difference that lasts.
 //!
-//! A node of 0.1.5 without a catalog sends `content_hash` in the format `Listed`, and reads no other.
-//! So this node accepts both formats, and answers in the one that the server has used.
+//! A node of 0.1.5 without a catalog sends `content_hash` in the format `Listed`, and reads no
+//! other. So this node accepts both formats, and answers in the one that the server has used.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Tracks the *feature version* of each other server, a number that tells its release. No rule
-//! depends on it, because this release works with each peer that it supports in the same way. A peer
-//! that is too old is still answered, or it would count as dead and lose its `keep` addresses.
+//! depends on it, because this release works with each peer that it supports in the same way. A
+//! peer that is too old is still answered, or it would count as dead and lose its `keep` addresses.
 //!
 //! Each ping carries a request for the version (`Message::Level`), until the server has answered.
 

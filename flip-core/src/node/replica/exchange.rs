@@ -111,8 +111,8 @@ impl ReplicaManager {
     }
 
     /// Handles a different config file of the same version. That is normal for a server that has
-    /// started without state, and the catalog timer begins to settle it (see `prefers_file`). In the
-    /// library and in a federation, the conflict is reported.
+    /// started without state, and the catalog timer begins to settle it (see `prefers_file`). In
+    /// the library and in a federation, the conflict is reported.
     fn on_file_conflict(&mut self, base: &mut LowerLayers, server: usize, version: u64) {
         let replica = &mut self.replica;
         if replica.local.has_operator_file() {

@@ -1,7 +1,8 @@
 //! Decides when this node makes the edit of [`crate::catalog::migration`].
 //!
 //! The edit rewrites entries, so it waits for the latest edits, as the merge of a file does. The
-//! servers of this release take turns in the order of the config, so that mostly one of them makes it.
+//! servers of this release take turns in the order of the config, so that mostly one of them makes
+//! it.
 
 use std::time::Duration;
 

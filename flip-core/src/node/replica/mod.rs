@@ -244,9 +244,10 @@ enum RequestedChange {
         item: String,
         mode: ItemMode,
     },
-    /// The file of a server that joins, which has only settings of that server: its text and scripts.
+    /// The file of a server that joins, which has only settings of that server: its text and
+    /// scripts.
     LocalFile(String, Vec<ResolvedScript>),
-    /// A file.
+    /// A config file that is merged.
     MergeFile(Box<file_merge::MergeRequest>),
     /// Copies the voters on which the servers have agreed into the config.
     CopyVoters(Vec<String>),

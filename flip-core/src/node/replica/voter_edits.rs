@@ -124,8 +124,8 @@ impl ReplicaManager {
     }
 
     /// Follows a change from the config `old` to the running one, in a node without a catalog (R9).
-    /// Nodes change their configs at different moments, so a voter that sees the list change promises
-    /// no new lease until all leases that a former quorum may have granted are over.
+    /// Nodes change their configs at different moments, so a voter that sees the list change
+    /// promises no new lease until all leases that a former quorum may have granted are over.
     pub(super) fn follow_listed_voters(cx: &Ctx, leases: &mut NodeLeases, old: &Config) {
         if !cx.voting.is_agreed() && VerdictQuorum::of(old) != VerdictQuorum::of(&cx.config) {
             reached!("config: the voter set changed");

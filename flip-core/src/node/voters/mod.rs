@@ -8,8 +8,8 @@
 //! - `Unfounded`: it has no set yet. It becomes a `Member` when the config's voters (the founders)
 //!   choose the first set, or when a member shows it a set.
 //! - `Member`: it has a set.
-//! - `Migrating`: as `Unfounded`, but its state is from a time when the config listed the voters. So
-//!   the first set waits for all members (V17).
+//! - `Migrating`: as `Unfounded`, but its state is from a time when the config listed the voters.
+//!   So the first set waits for all members (V17).
 //!
 //! Servers report their disk and their set in a *status*.
 //!

@@ -1,4 +1,5 @@
-//! A program for the last release of flip-cluster still runs, and the state dirs of each release open.
+//! A program for the last release of flip-cluster still runs, and the state dirs of each release
+//! open.
 
 use std::collections::BTreeSet;
 use std::process::Command;

@@ -11,9 +11,11 @@
 //!   failing checks at short intervals meanwhile.
 //!
 //! The holder's published fitness is the request, and the takeover is the answer, so this needs no
-//! message. If the successor does not take the item in time, the holder releases it, and the successor no longer waits.
+//! message. If the successor does not take the item in time, the holder releases it, and the
+//! successor no longer waits.
 //!
-//! The rule does not apply if an item must not be on two servers for a moment (a lease or a role), or if the holder has to release all its items.
+//! The rule does not apply if an item must not be on two servers for a moment (a lease or a role),
+//! or if the holder has to release all its items.
 
 #[cfg(test)]
 mod tests;

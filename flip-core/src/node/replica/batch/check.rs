@@ -87,7 +87,8 @@ impl Replica {
         let was_holding = self.held_voter_edit.is_some();
         let mut held = Vec::new();
         for request in requests {
-            // An edit of the voters is mostly released at once, and would refuse the next one until then.
+            // An edit of the voters is mostly released at once, and would refuse the next one until
+            // then.
             let follows_voter_edit = !was_holding && self.held_voter_edit.is_some();
             if follows_voter_edit || self.must_wait(&request) {
                 held.push(request);

@@ -2,7 +2,6 @@
 //! the catalog. The reload first waits until this server has pulled the latest edits from the
 //! voters, because the file is compared with those. Then it is queued like any other edit. It fails
 //! if too few voters answer before its deadline.
-//!
 
 use std::sync::Arc;
 

@@ -255,6 +255,7 @@ fn a_paused_server_announces_what_another_server_had_meanwhile() {
     let spec = ClusterSpec { args: vec!["--log=json".to_owned()], ..ClusterSpec::new(2, 1, "fast") };
     let mut config = spec.config();
     config["quorum"] = json!(1);
+    config["cluster"]["system"]["ip"]["when_all_fail"] = json!("release");
     config["cluster"]["system"]["ip"]["checks"] =
         json!([{ "type": "exec", "command": "/bin/sh", "args": ["-c", test], "interval": 200, "fall": 1 }]);
     let mut cluster = Cluster::prepare(spec, flip()).unwrap();

@@ -134,7 +134,9 @@ fn an_address_goes_home_when_the_port_of_the_switch_works() {
     let asked = || [Who::Host(1), Who::Host(2), Who::Client].into_iter().any(knows);
     until("the first question to a neighbour", TIMEOUT, || cluster.log(0), asked);
     run(cluster.lab(), Who::Bridge, "ip link set p0 down");
-    wait_held_by(&cluster, &[1, 2]);
+    // The home reaches nobody, and so keeps the address on its dead link.
+    let is_taken = || cluster.real_holders(ITEM.parse().unwrap()).unwrap().iter().any(|host| *host != 0);
+    until("another server has it", TIMEOUT, || cluster.log(1), is_taken);
     drop_on_switch(cluster.lab(), "iifname p0", "198.51.100.0/24");
     run(cluster.lab(), Who::Bridge, "ip link set p0 up");
     until_logged(&cluster, &[0], &["no neighbour has responded yet"], TIMEOUT);

@@ -21,7 +21,7 @@ const PUBLIC: &[(&str, &str)] = &[
     ("cluster-wide", "servers cluster version voters quorum"),
     (
         "local",
-        "id join join_systems key_file cluster_id witness admin federation user scripts_dir plugins $schema",
+        "id join join_systems key_file cluster_id witness admin federation user scripts_dir plugins $schema reload",
     ),
     ("witness", "ping"),
     ("admin", "listen token_file read_token_file tls hosts"),

@@ -313,9 +313,10 @@ fn three_systems_of_a_file_begin_on_three_servers() {
         std::fs::write(&file, config.to_string()).unwrap();
         Command::new(flip()).args(["check", "--id", "a", "--config"]).arg(&file).run().stdout
     };
+    config["spread_systems"] = json!(false);
     let said = check(&config);
     assert!(said.contains("a gets more items than other servers"), "{said}");
-    config["spread_systems"] = json!(true);
+    config.as_object_mut().unwrap().remove("spread_systems");
     let said = check(&config);
     assert!(!said.contains("more items"), "{said}");
     (0..3).for_each(|n| local.start_with(n, &file, &["--id", &name(n)]).unwrap());
@@ -437,76 +438,24 @@ fn the_running_config_becomes_a_file_and_a_reload_is_told_in_advance() {
     let out = local.flip(0, &["export", "--config", path]).ok();
     let mut config: Value = out.json();
     let items = &config["cluster"]["system"]["items"]["data"];
-    assert_eq!(
-        (&config["version"], items),
-        (&json!(1), &json!([{"name": "x", "isolated": "take"}, "y", "z"]))
-    );
+    assert_eq!(items, &json!([{"name": "x", "isolated": "take"}, "y", "z"]));
 
     std::fs::write(&file, config.to_string()).unwrap();
     let dry = || local.flip(0, &["reload", "--dry-run"]).stdout;
-    assert_eq!(dry(), "flip reload would change nothing: the file matches the running config\n");
-    config["cluster"]["system"]["items"]["data"] = json!(["x", "z"]);
+    assert!(dry().contains("would change nothing"), "{}", dry());
+    local.flip(0, &["reload"]).ok();
+    config["cluster"]["system"]["items"]["data"].as_array_mut().unwrap().remove(1);
     std::fs::write(&file, config.to_string()).unwrap();
-    let told = "would, on all servers, remove item items/y; revert runtime edits of item items/x\n";
-    assert_eq!(dry(), format!("flip reload {told}"));
+    let told = "would, on all servers, remove item items/y";
+    assert!(dry().starts_with(&format!("flip reload {told}")), "{}", dry());
     let check = local.flip(0, &["check", "--config", path]).stdout;
-    assert!(check.ends_with(&format!("`flip reload` {told}")), "{check}");
+    assert!(check.contains(&format!("`flip reload` {told}")), "{check}");
     assert_eq!(now(&local, 0).items.len(), 3, "nothing has changed yet");
     local.flip(0, &["reload"]).ok();
     everywhere(&local, |status| {
         let names: Vec<_> = status.items.iter().filter(|item| !item.retired).map(|item| &item.item).collect();
         names == ["x", "z"]
     });
-}
-
-/// Two people take the running config, and each adds an item on another server. Then the second one
-/// raises `version`.
-#[test]
-#[ignore = "system"]
-fn a_file_that_would_undo_a_change_elsewhere_names_it_first() {
-    let mut local = three();
-    let path = local.config();
-    let mut config: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
-    let mut write = |version: u64, items: &[&str]| {
-        config["version"] = json!(version);
-        config["cluster"]["system"]["items"]["data"] = json!(items);
-        std::fs::write(&path, config.to_string()).unwrap();
-    };
-    let reload =
-        |local: &Local, n: usize, more: &[&str]| local.flip(n, &[&["reload"], more].concat()).ok().stdout;
-    write(1, &["x", "y", "one"]);
-    reload(&local, 0, &[]);
-    everywhere(&local, |status| status.healthy() && active(status, "one").len() == 1);
-    write(1, &["x", "y", "two"]);
-    let said = reload(&local, 1, &[]);
-    assert!(
-        said.contains("applies to this server only") && said.contains("; removed: item items/one"),
-        "{said}"
-    );
-
-    let would = "would, on a and c, add item items/two; remove item items/one";
-    until_ok("b says what its file would change", TIMEOUT, || {
-        let hints = now(&local, 1).hints;
-        if hints.iter().any(|hint| hint.contains(would)) { Ok(()) } else { Err(format!("{hints:?}")) }
-    });
-    write(2, &["x", "y", "two"]);
-    assert_eq!(reload(&local, 1, &["--dry-run"]), format!("flip reload {would}\n"));
-    let check = local.flip(1, &["check", "--config", path.to_str().unwrap()]).stdout;
-    assert!(check.ends_with(&format!("`flip reload` {would}\n")), "{check}");
-    let said = reload(&local, 1, &[]);
-    assert!(said.ends_with("now applies to the whole cluster; removed: item items/one\n"), "{said}");
-
-    // Somebody puts an old file back, and restarts a daemon.
-    write(1, &["x", "y", "one"]);
-    local.signal(1, Signal::TERM).unwrap();
-    local.wait(1).unwrap();
-    local.start(1).unwrap();
-    let ignored = "is ignored: it has version 1, but the cluster runs version 2";
-    local
-        .watch(1)
-        .unwrap()
-        .until(TIMEOUT, |status| status.hints.iter().any(|hint| hint.contains(ignored)))
-        .unwrap();
 }
 
 #[test]

@@ -191,7 +191,11 @@ fn a_server_is_entered_with_a_wrong_address() {
 #[test]
 #[ignore = "system"]
 fn wrong_commands_are_undone() {
-    let cluster = start(3);
+    // By default, a drained server holds what no other one can.
+    let mut spec = ClusterSpec::new(3, 3, "balanced");
+    spec.extra.insert("drained_as_last_resort".to_owned(), json!(false));
+    let cluster = Cluster::start(spec, flip()).unwrap();
+    assert_recovers(&cluster);
     type_line(&cluster, "flip item remove ip 10.77.0.200");
     wait_until_unheld(&cluster);
     let [add] = code("An address was removed by mistake.");
@@ -216,34 +220,28 @@ fn wrong_commands_are_undone() {
 
 #[test]
 #[ignore = "system"]
-fn a_file_with_a_higher_version_brings_the_config_back() {
+fn the_file_brings_the_config_back() {
     let cluster = start(4);
     let mut config = cluster.spec().config();
     // The file will lack this server's system, and an address.
     config["servers"]["h3"]["systems"] = json!([]);
     type_line(&cluster, "flip item add ip 10.77.0.210 && flip system remove ip");
     wait_until_unheld(&cluster);
-    // `cluster::file_edits` has `--replace`.
-    let [_, dry_run, add, set] = code("A system was removed by mistake.");
+    let [replace, dry_run, add, set] = code("A system was removed by mistake.");
     let [reload] = code("A wrong config file was loaded.");
-    let output = type_line(&cluster, &reload);
-    assert!(output.contains("`version`"), "{output}");
-    config["version"] = json!(1);
     cluster.set_config(&config).unwrap();
-    let output = type_line(&cluster, &format!("{reload} {dry_run}"));
+    let output = type_line(&cluster, &format!("{replace} {dry_run}"));
     assert!(output.contains("flip reload"), "{output}");
-    type_line(&cluster, &format!("{reload} && {add} ip 10.77.0.210 && {set}"));
+    type_line(&cluster, &format!("{replace} && {add} ip 10.77.0.210 && {set}"));
     type_line(&cluster, "flip move 10.77.0.210 h3");
     wait_held(cluster.lab(), vip(10), TIMEOUT, |hosts| *hosts == BTreeSet::from([3])).unwrap();
     assert_recovers(&cluster);
 
     let mut wrong = config.clone();
     wrong["cluster"]["system"]["ip"]["data"] = json!([vip(1)]);
-    wrong["version"] = json!(2);
     cluster.set_config(&wrong).unwrap();
     type_line(&cluster, &reload);
     wait_until_unheld(&cluster);
-    config["version"] = json!(3);
     cluster.set_config(&config).unwrap();
     type_line(&cluster, &reload);
     assert_recovers(&cluster);

@@ -27,7 +27,8 @@ impl One {
             "scripts_dir": dir.path().to_str().unwrap(),
             "plugins": ["watch"],
             "hook_timeout": 60_000,
-            "cluster": {"system": {"items": {"alive": "job", "down": "job", "cool_down": 0, "data": ["x"], "checks": [{
+            "cluster": {"system": {"items": {"alive": "job", "down": "job", "cool_down": 0, "data": ["x"],
+            "when_all_fail": "release", "checks": [{
                 "type": "exec", "command": "/usr/bin/test", "args": ["-e", dir.path().join("well")],
                 "interval": 100, "timeout": 20_000, "fall": 1,
             }]}}},
@@ -133,12 +134,9 @@ fn scripts_are_read_again_all_or_none() {
         serde_json::from_str(&std::fs::read_to_string(one.local.config()).unwrap()).unwrap();
     config["cluster"]["system"]["items"]["data"] = json!(["x", "y"]);
     std::fs::write(one.local.config(), config.to_string()).unwrap();
-    let said = "no script changed; the config file applies to this server only, because its version is still \
-                0; increase `version` to apply the file to all servers\n";
-    assert_eq!(one.flip("reload").ok().text(), said);
-    wait("the log says that too", || {
-        one.local.log(0).contains("the config file applies to this server only")
-    });
+    let said = "no script changed; config file applied to all servers: add item items/y";
+    one.flip("reload").ok().says(said);
+    wait("the log says that too", || one.local.log(0).contains(said));
     let has = |items: usize| move |status: &Status| status.items.len() == items && status.healthy();
     one.local.watch(0).unwrap().until(TIMEOUT, has(2)).unwrap();
     config["cluster"]["system"]["items"]["data"] = json!(["x", "y", 5]);

@@ -22,7 +22,7 @@ use rand::seq::IndexedRandom as _;
 
 use self::alerts::Scrape;
 use self::client::{ADDRESSES, Client, ClientLog};
-use self::page::{Page, STEPS_FOLDER, Start, Task};
+use self::page::{Action, Page, STEPS_FOLDER, Start, Step, Task};
 use self::reader::Reader;
 use self::site::{Age, Site};
 use crate::support::in_repository;
@@ -52,9 +52,13 @@ fn perform(site: &mut Site, task: &Task) -> Result<()> {
         Scrape::of(site, &if is_new { Vec::new() } else { judge::members(&judge::await_healthy(site)?.0) })?;
     let client = Client::start(&site.lab)?;
     let reader = Reader::begin()?;
-    for step in &task.steps {
+    for (at, step) in task.steps.iter().enumerate() {
         site.perform(&step.action).with_context(|| format!("line {}", step.line))?;
-        if task.is_planned {
+
+        // A host that is shutting down would kill the question.
+        let is_rebooting =
+            matches!(task.steps.get(at + 1), Some(Step { action: Action::AwaitReboot(_), .. }));
+        if task.is_planned && !is_rebooting {
             reader::check_hints_are_calm(site).with_context(|| format!("line {}", step.line))?;
         }
     }

@@ -132,7 +132,9 @@ impl Replica {
         let (merges, own_files) = (&self.file_merges, &self.catalog.own_files);
         // `loaded_file` hides a file that was merged into another base than the present one.
         let has_base_changed = own_files.loaded.is_some() && self.catalog.loaded_file().is_none();
-        let has_edit = self.due_base_claim().is_some() || self.catalog.needs_migration();
+        // A poll before the catalog is complete would only put off the one that stores `loaded`.
+        let can_migrate = self.catalog.is_complete() && self.catalog.needs_migration();
+        let has_edit = self.due_base_claim().is_some() || can_migrate;
         if has_base_changed || !merges.reloads.is_empty() || has_edit {
             return Some(merges.next_poll);
         }

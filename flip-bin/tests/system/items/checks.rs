@@ -36,6 +36,8 @@ fn prepare(checks: &[Value]) -> Cluster {
         })
         .collect();
     config["cluster"]["system"]["ip"]["data"] = json!(items);
+    // The place of an address then shows the result of each server's check.
+    config["cluster"]["system"]["ip"]["when_all_fail"] = json!("release");
     cluster.set_config(&config).unwrap();
     cluster
 }

@@ -81,7 +81,9 @@ fn a_drain_crosses_a_partial_partition_and_a_move_names_its_wait() {
 #[test]
 #[ignore = "system"]
 fn draining_a_hundred_addresses_loses_no_datagram() {
-    let spec = ClusterSpec { arbiters: 1, ip6: true, ..ClusterSpec::new(2, ADDRESSES / 2, "balanced") };
+    let mut spec = ClusterSpec { arbiters: 1, ip6: true, ..ClusterSpec::new(2, ADDRESSES / 2, "balanced") };
+    // Otherwise two drained servers share the addresses.
+    spec.extra.insert("drained_as_last_resort".to_owned(), false.into());
     let addresses = spec.addresses();
     assert_eq!(addresses.len(), ADDRESSES);
     let cluster = Cluster::start(spec, flip()).unwrap();

@@ -411,6 +411,8 @@ fn an_address_follows_its_program() {
     let check = json!({ "type": "tcp", "port": 5432, "interval": 500, "fall": 1 });
     config["cluster"]["system"]["ip"]["checks"] = json!([check]);
     config["cluster"]["system"]["run"] = json!({ "data": ["db"] });
+    // Both begin on the first server.
+    config["spread_systems"] = json!(false);
     for server in config["servers"].as_object_mut().unwrap().values_mut() {
         server["systems"] = json!(["ip", "run"]);
     }

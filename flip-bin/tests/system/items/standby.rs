@@ -53,10 +53,11 @@ fn a_cluster_that_could_not_lose_a_server_is_not_healthy() {
     let test = format!("test ! -e {}/$FLIP_NODE || {{ echo no disk >&2; exit 1; }}", dir.path().display());
     let check =
         json!({ "type": "exec", "command": "/bin/sh", "args": ["-c", test], "interval": 200, "fall": 1 });
-    let system =
-        json!({ "alive": "memory_up", "down": "memory_down", "data": ["x", "y"], "checks": [check] });
+    let system = json!({ "alive": "memory_up", "down": "memory_down", "data": ["x", "y"], "checks": [check],
+        "when_all_fail": "release" });
     let cluster = json!({ "system": { "items": system } });
-    let local = healthy(3, 0, &[], Map::from_iter([("cluster".to_owned(), cluster)]));
+    let settings = [("cluster".to_owned(), cluster), ("drained_as_last_resort".to_owned(), json!(false))];
+    let local = healthy(3, 0, &[], Map::from_iter(settings));
     status_says(&local, 0, "\nif one more server dies: the remaining servers take over its items\n");
     local.flip(0, &["status", "--wait", "30"]).ok().prints("\nlevel: ok ");
     nagios_says(&local, 0, "FLIP OK: healthy");

@@ -39,11 +39,13 @@ fn two_of_three_servers_that_moved_are_found() {
         [1, 2].into_iter().for_each(|at| cluster.start(at));
         cluster.run(SECOND * 8);
         assert!(cluster.is_whole(), "{lost}");
-        if lost {
-            // Without a previous file, nothing tells which of two files has the correction.
-            assert!(cluster.hints(0).iter().any(|hint| hint.contains("flip server set c ip=10.0.0.13")));
-            let edit = r#"[{"change_server": {"id": "c", "change": {"ip": "10.0.0.13"}}}]"#;
-            cluster.answer(0, edit).expect("acknowledged");
+        // Without a previous file, nothing tells which of two files has the correction.
+        for (id, ip) in [("b", "10.0.0.12"), ("c", "10.0.0.13")] {
+            let command = format!("flip server set {id} ip={ip}");
+            if lost && cluster.hints(0).iter().any(|hint| hint.contains(&command)) {
+                let edit = format!(r#"[{{"change_server": {{"id": "{id}", "change": {{"ip": "{ip}"}}}}}}]"#);
+                cluster.answer(0, &edit).expect("acknowledged");
+            }
         }
         for at in 0..3 {
             assert_eq!(

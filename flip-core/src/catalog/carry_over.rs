@@ -208,14 +208,13 @@ impl Catalog {
 
     /// Stores the homes that keep the items of `original` where they are.
     fn preserve_homes_of(&mut self, original: &Self, local: &LocalSettings) {
-        let (Ok(before), Ok(after)) = (compose::config(original, local), compose::config(self, local)) else {
+        let (Ok(before), Ok(mut after)) = (compose::config(original, local), compose::config(self, local))
+        else {
             return;
         };
 
         let stamp = self.stamp_after(0);
-        for (key, server) in
-            preserve_homes_with(&before.into(), &mut after.into(), self, |_| Receivers::Nobody)
-        {
+        for (key, server) in preserve_homes_with(&before, &mut after, self, |_| Receivers::Nobody) {
             CatalogTransaction::default().set(self, key, server.into(), stamp);
         }
     }

@@ -118,7 +118,7 @@ mod tests {
             Declaration { name: "test", kind: DeclarationKind::Shards, items: &items, replaces: None };
 
         let mut turn = ItemTurn::default();
-        let is_due = |step: &u32| turn.is_due(&declaration, &config_at(*step).into(), &is_up, STEP * *step);
+        let is_due = |step: &u32| turn.is_due(&declaration, &config_at(*step), &is_up, STEP * *step);
         (0..1000).find(is_due).expect("its turn comes")
     }
 

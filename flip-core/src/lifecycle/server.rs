@@ -300,7 +300,7 @@ impl Server {
         local.seeds.clone_from(&self.file.seeds);
 
         NodeSetup {
-            config: Arc::new(startup.config.into()),
+            config: Arc::new(startup.config),
             seed: entropy,
             generation,
             wall_clock_ms,

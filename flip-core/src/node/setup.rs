@@ -68,6 +68,7 @@ pub struct NodeSetup {
 }
 
 /// How a cluster changes while it runs.
+#[expect(clippy::large_enum_variant, reason = "there is one for each node, and it is consumed at the start")]
 pub enum Protocol {
     /// What ships: a replicated catalog, agreement on the voters, and fencing tokens.
     Agreement { catalog: Catalog, local: LocalSettings, voter_state: StoredVoterState },

@@ -314,7 +314,7 @@ impl SimWorld {
         let local = host.clock.local(now);
         let Some(node) = host.node.as_mut() else { return };
         self.checker.budget = None;
-        node.handle(Input::Config(std::sync::Arc::new(config.into())), local);
+        node.handle(Input::Config(std::sync::Arc::new(config)), local);
     }
 
     /// Notes that a daemon has started with the newest config from its file.

@@ -33,7 +33,7 @@ pub(super) struct DaemonRun {
 impl DaemonRun {
     pub(super) fn without_catalog(self, config: Config) -> NodeSetup {
         NodeSetup {
-            config: Arc::new(config.into()),
+            config: Arc::new(config),
             seed: self.entropy,
             generation: self.generation,
             wall_clock_ms: self.wall_clock_ms,

@@ -22,7 +22,7 @@ const LONG: Duration = Duration::from_secs(30);
 impl Handle {
     async fn adopt(&self, config: Config) {
         self.request(move |event_loop, driver| {
-            driver.deliver(event_loop, flip_core::Input::Config(Arc::new(config.into())))
+            driver.deliver(event_loop, flip_core::Input::Config(Arc::new(config)))
         })
         .await;
     }

@@ -157,7 +157,7 @@ impl ComposedConfig {
                 return None;
             }
             let stamps = expected.iter().map(|&(stamp, ..)| stamp);
-            loaded.by_system.insert(at, stamps.zip(items.iter().cloned().map(Into::into)).collect());
+            loaded.by_system.insert(at, stamps.zip(items.iter().cloned()).collect());
         }
         Some(LoadedItems { warnings, ..loaded })
     }

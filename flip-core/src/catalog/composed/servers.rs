@@ -89,7 +89,7 @@ impl ComposedConfig {
         }
 
         let mut patched = Self {
-            config: Arc::new(config.into()),
+            config: Arc::new(config),
             file: Arc::clone(&self.file),
             without_items: Arc::new(entries),
             file_item_counts: self.file_item_counts.clone(),

@@ -27,7 +27,7 @@ impl Catalog {
     pub(super) fn edit_to_equal(&self, file: &Entries, selection: &Selection, me: &str) -> FileEdit {
         // A server's interface is set only by that server's own file, so the interfaces of the
         // others are not compared.
-        let mut running = Entries::running(self, selection).as_set_by(me);
+        let mut running = Entries::running(self, selection).set_by(me);
         running.0.retain(|key, settings| file.0.contains_key(key) || !is_managed_item(key, settings));
 
         let mut edit = running.edit_to(file);
@@ -56,7 +56,7 @@ impl Catalog {
     /// server `me`.
     pub(crate) fn differences_from(&self, file: &FileLayer, me: &str) -> Vec<String> {
         let selection = Selection::between_running(self, file);
-        let file = Entries::of_file(file, &selection).as_set_by(me);
+        let file = Entries::of_file(file, &selection).set_by(me);
         let applied = LazyCell::new(|| self.applied_entries(&selection));
 
         let mut lines = Vec::new();

@@ -116,7 +116,7 @@ impl Entries {
 
     /// Leaves out what the file of the server `me` does not set: the interfaces of other servers,
     /// and `edition`, which belongs to `catalog::migration`.
-    pub(super) fn as_set_by(mut self, me: &str) -> Self {
+    pub(super) fn set_by(mut self, me: &str) -> Self {
         let own = CatalogKey::Server(me.to_owned());
         for (key, settings) in self.0.iter_mut().filter(|(key, _)| **key != own) {
             let is_edition = |path: &KeyPath| *key == CatalogKey::Cluster && *path == [EDITION_KEY];

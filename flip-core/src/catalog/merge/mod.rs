@@ -118,9 +118,9 @@ impl<'f> MergePlan<'f> {
             (MergeScope::Changes, Some(loaded)) => Selection::between(loaded, file),
             _ => Selection::All,
         };
-        let entries_of = |file| Entries::of_file(file, &selection).as_set_by(me);
+        let entries_of = |file| Entries::of_file(file, &selection).set_by(me);
         let (entries, loaded) = (entries_of(file), loaded_file.map(entries_of));
-        let applied = catalog.applied_entries(&selection).as_set_by(me);
+        let applied = catalog.applied_entries(&selection).set_by(me);
         let is_seen = catalog.has_seen(file.entries_hash);
 
         let mut applied_changes = applied.edit_to(&entries);

@@ -13,7 +13,7 @@ fn random_item(rng: &mut StdRng, number: usize) -> Item {
     item.prefer = rng.random_bool(0.05).then_some(1);
     item.policy.isolated = IsolationPolicy::NAMES[rng.random_range(0..3)].1;
     item.policy.failback = if rng.random_bool(0.1) { Failback::Never } else { Failback::Auto };
-    item.into()
+    item
 }
 
 /// Makes one random change in a list, and in a vector with the same items.

@@ -33,7 +33,7 @@ fn with_trial(value: &str) -> Config {
              "cluster": {{ "system": {{ "ip": {{ "data": ["10.0.0.9"], "trial": {value} }} }} }} }}"#
     );
     let asked = ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() };
-    load_quickly(&text, &asked).unwrap().config.into()
+    load_quickly(&text, &asked).unwrap().config
 }
 
 /// Otherwise flip would take its address away at once, instead of handing it to the other tool.

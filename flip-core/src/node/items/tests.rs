@@ -451,7 +451,7 @@ fn a_trial_begins_when_the_items_are_released() {
     single.end_all();
     let mut trial = Config::clone(single.node.config());
     trial.systems[0].trial = true;
-    single.node.handle(Input::Config(Arc::new(trial.into())), single.now);
+    single.node.handle(Input::Config(Arc::new(trial)), single.now);
     assert!(!single.node.config().systems[0].trial);
     single.feed(Input::Timeout);
     assert_eq!(single.end(Ok(())).action, HookAction::Down);
@@ -473,7 +473,7 @@ fn an_unclean_item_that_is_released_after_all_says_so() {
     single.end_all();
     let mut without = Config::clone(single.node.config());
     without.systems[0].items.rewrite(|items| items.clear());
-    single.node.handle(Input::Config(Arc::new(without.into())), single.now);
+    single.node.handle(Input::Config(Arc::new(without)), single.now);
     single.feed(Input::Timeout);
     single.end(Err("exit code 1"));
     assert_eq!(single.state(0), ItemState::Unclean);

@@ -85,6 +85,6 @@ fn add_item(config: &mut Config, system: &str, name: &str) -> Result<(), String>
 
     let mut item = Item::plain(system, name);
     item.policy.isolated = spec.items.last().map_or(IsolationPolicy::default(), |last| last.policy.isolated);
-    spec.items.push(item.into());
+    spec.items.push(item);
     Ok(())
 }

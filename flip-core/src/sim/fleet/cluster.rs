@@ -311,7 +311,7 @@ impl TestCluster {
     pub(crate) fn adopt(&mut self, at: usize, config: Config) {
         assert_eq!(self.protocol, SimProtocol::FixedConfig);
         self.hosts[at].config = Some(config.clone());
-        self.feed(at, Input::Config(Arc::new(config.into())));
+        self.feed(at, Input::Config(Arc::new(config)));
     }
 }
 

@@ -188,7 +188,9 @@ mod tests {
         let start = cluster.effects.hooks.iter().find(|(at, ..)| *at == 1).expect("b has started it");
         assert_eq!((start.1, start.3), (HookAction::Alive, Reason::HookFailed));
 
+        // The cool-down begins only when the next try of `down` has succeeded.
         cluster.effects.broken = None;
+        cluster.run(crate::base::limits::MAX_HOOK_BACKOFF);
         cluster.run_until(|cluster| cluster.state(0) == ItemState::Active);
     }
 

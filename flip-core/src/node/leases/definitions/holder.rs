@@ -82,7 +82,7 @@ impl NodeLeases {
             let named = &self.definitions.named;
             // An older voter cannot object. Beside one, the reports hold the item back as before.
             let has_cleared =
-                |voter| named.is_cleared_by(position, voter, cx.now) || !cx.voting.set().is_some();
+                |voter| named.is_cleared_by(position, voter, cx.now) || cx.voting.set().is_none();
             let Some(epoch) = self.holder.epoch(position).filter(|_| self.holder.is_quorum(has_cleared))
             else {
                 continue;

@@ -108,7 +108,7 @@ impl TestCluster {
         let generation = Start::next_generation(machine.disk.generation, 0);
         machine.addr = config.my().addr;
         machine.disk.generation = Some(generation);
-        let config = Arc::new(config.into());
+        let config = Arc::new(config);
         if must_store_lease(stored.longest_lease, &config) {
             machine.disk.lease = Some(config.lease);
         }

@@ -307,6 +307,6 @@ fn a_host_publishes_that_it_no_longer_has_an_item_of_another_address() {
     let item = ItemRef { system: 0, item: 0 };
     node.handle(Input::HostHas { item, found: Some("10.0.0.8/24 on eth0".into()) }, at(20));
     assert_eq!(published(&mut node, 21), 1);
-    node.handle(Input::Config(Arc::new(after.into())), at(22));
+    node.handle(Input::Config(Arc::new(after)), at(22));
     assert_eq!(published(&mut node, 23), 0);
 }

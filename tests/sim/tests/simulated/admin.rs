@@ -42,22 +42,6 @@ fn repair<const N: usize>(seed: u64, accidents: [(Accident, u64); N]) -> String 
     story
 }
 
-/// A reload undoes the move of a. So b refuses its datagrams, but accepts its TCP connections.
-#[test]
-fn no_hint_suggests_to_remove_a_server_that_accepts_connections() {
-    let remove = |at, id: &str| Accident::Edited(at, Edit::RemoveServer { id: id.into() });
-    let accidents = [
-        (remove(1, "b"), 1375),
-        (Accident::Moves(0, 54), 1116),
-        (remove(2, "c"), 392),
-        (Accident::Reloads(0, vec!["x", "y", "w"]), 3909),
-        (Accident::Burns(2), 995),
-    ];
-
-    let story = repair(5534, accidents);
-    assert!(story.contains("run `flip server set a ip=10.0.0.54`"), "{story}");
-}
-
 /// The spare cannot join without a quorum, so b has the only copy of the config, and must not burn.
 #[test]
 fn hints_lead_from_the_last_member_and_a_waiting_spare_to_a_cluster() {

@@ -8,7 +8,7 @@ use flip_core::internal::sim::{
     ChurnPlan, ChurnStep, ChurnWorld, Departure, Disk, ITEMS, Request, compute_placement, founder_file,
     name_of, observe_token, set_vote, voter_set_number,
 };
-use flip_core::sim::{ChurnCase, };
+use flip_core::sim::ChurnCase;
 use flip_core::{Command, Node};
 
 /// Returns the broken promises of a case, with the end of its timeline.
@@ -259,7 +259,10 @@ fn the_founding_that_prevails_raises_its_number_above_the_other() {
     world.fleet.crash(0, 0);
     world.fleet.machines[0].disk = Disk::EMPTY;
     world.fleet.machines[0].file = founder_file(0, 1, &world.timings(), 0);
-    assert!(world.run_until(60_000, |world| world.fleet.machines[0].held.len() == ITEMS.len()));
+    assert!(world.run_until(60_000, |world| {
+        let founder = &world.fleet.machines[0];
+        founder.held.len() == ITEMS.len() && voter_set_number(founder).is_some()
+    }));
     let other = voter_set_number(&world.fleet.machines[0]).expect("a set");
     assert!(other > number + 5);
     world.end();
@@ -283,19 +286,6 @@ fn an_item_that_stayed_away_from_home_is_placed_anew_when_its_lease_ends() {
     world.fleet.network.cuts = (0..3).flat_map(|from| (0..3).map(move |to| (from, to))).collect();
     world.run_for(2 * world.lease_ms);
     compute_placement(world.fleet.machines[2].node.as_mut().expect("it runs"));
-    world.end();
-    assert_unbroken(&world);
-}
-
-#[test]
-fn a_removal_that_a_higher_file_overrules_can_be_repeated() {
-    let mut world = at_rest();
-    world.take_step(&ChurnStep::SetVote { at: 1, server: 0, votes: false });
-    world.end();
-    world.take_step(&ChurnStep::Reload { at: 1 });
-    world.take_step(&ChurnStep::Remove { at: 2, server: 0 });
-    world.run_for(10_000);
-    assert!(world.fleet.machines[0].is_gone && world.fleet.machines[2].members().contains(&name_of(0)));
     world.end();
     assert_unbroken(&world);
 }

@@ -21,7 +21,7 @@ const fn plan(workload: Workload, replicas: usize) -> OrchestratorPlan {
     }
 }
 
-/// Draws the case that a seed had in release 0.1.2.
+/// Draws a case without the later kinds of disruptions, so that the listed seeds keep their steps.
 fn draw_as_released(seed: u64) -> OrchestratorCase {
     OrchestratorCase::draw(seed, &Disruption::KINDS[Disruption::ALL.len()..])
 }

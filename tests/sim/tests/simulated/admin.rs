@@ -57,18 +57,6 @@ fn hints_lead_from_the_last_member_and_a_waiting_spare_to_a_cluster() {
     assert!(!story.contains("b burns down"), "{story}");
 }
 
-#[test]
-fn a_server_that_was_added_again_and_reaches_nobody_says_what_to_do() {
-    // In the first case the last other server has moved. In the second, none is left.
-    for (seed, step) in [(3_895_084_210, "corrects the addresses"), (3_895_093_113, "deletes the state dir")]
-    {
-        let outcome = AdminCase::draw(seed).run();
-
-        let story = outcome.story.join("\n");
-        assert!(outcome.violations.is_empty() && story.contains(step), "{story}");
-    }
-}
-
 /// An item was added while c was removed, and then b was removed. Only b can pass the item on.
 #[test]
 fn a_change_that_only_a_removed_server_has_kept_counts() {

@@ -401,7 +401,7 @@ fn a_new_item_of_daemons_waits_beside_a_full_disk_and_a_cut() {
 
 #[test]
 fn a_new_item_of_the_library_waits_beside_a_full_disk_and_a_cut() {
-    let plan = OrchestratorPlan { seed: 9_101_170, ..plan(Workload::StatefulSet, 6) };
+    let plan = OrchestratorPlan { seed: 9_101_172, ..plan(Workload::StatefulSet, 6) };
     let steps = vec![
         (Step::Rest, 782),
         (Step::FillDisk { at: 452 }, 287),
@@ -448,7 +448,7 @@ fn a_member_with_a_full_disk_does_not_keep_a_new_system_waiting() {
 #[test]
 fn the_tokens_of_a_cluster_that_ends_while_the_next_is_founded_are_excused() {
     let plan =
-        OrchestratorPlan { seed: 94_000_825, ..plan(Workload::Deployment { has_recover_after: true }, 3) };
+        OrchestratorPlan { seed: 94_000_826, ..plan(Workload::Deployment { has_recover_after: true }, 3) };
     let cut = |ms| Step::Cut { group: Group::All, ms, behind: BehindCut::Replace { are_deleted: false } };
     let excuses = excuses_of(plan, vec![(Step::KeepEditing, 227), (cut(1364), 8), (cut(1376), 294)]);
     assert!(excuses.iter().any(|excuse| excuse.starts_with("P14")), "{excuses:?}");

@@ -162,8 +162,7 @@ fn a_drain_that_waits_ends_with_the_last_connection_or_resets_the_rest() {
         let known = || cluster.flip(host, &["status"]).stdout;
         until("the status names them", TIMEOUT, known, || known().contains("2 older connections at h0"));
     }
-    let metrics = || cluster.flip(0, &["metrics"]).stdout;
-    until("the metrics count them", TIMEOUT, metrics, || metrics().contains("flip_older_connections 2"));
+    cluster.flip(0, &["metrics"]).prints("flip_older_connections 2");
 
     // One ends by itself, the time of the other is up.
     std::thread::scope(|scope| {

@@ -135,6 +135,9 @@ impl Metrics {
         set_labeled_gauge(&self.series.items_wrong, &[("what", "unheld")], gauges.unheld);
         set_labeled_gauge(&self.series.items_wrong, &[("what", "held_twice")], gauges.held_twice);
         set_labeled_gauge(&self.series.items_wrong, &[("what", "unclean")], gauges.unclean);
+
+        set_gauge(&self.series.held_leases, gauges.leases);
+        set_gauge(&self.series.draining_connections, gauges.older_connections as usize);
     }
 
     fn collect_health(&self, node: &Node, level: HealthLevel, failing_pools: &[String]) {

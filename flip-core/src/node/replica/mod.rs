@@ -230,6 +230,8 @@ impl EditRequest {
 enum AnswerAfter {
     /// This server has stored the change.
     LocalWrite,
+    /// The same for a file that changes no entry, so that there is nothing to replicate.
+    FileWrite,
     /// A majority of the voters has stored the change.
     Majority,
 }

@@ -112,11 +112,12 @@ impl ReplicaManager {
         self.replica.pushes.is_expected = false;
         let WrittenBatch { own_entries: own, waiters, former_voters, .. } = written;
         let (local, waiters): (Vec<_>, Vec<_>) =
-            waiters.into_iter().partition(|waiter| waiter.answer_after == AnswerAfter::LocalWrite);
+            waiters.into_iter().partition(|waiter| waiter.answer_after != AnswerAfter::Majority);
 
-        // Without entries, only the file changed, and the description says where it applies.
-        let suffix = if own.is_empty() { "" } else { " (saved on this server; replicating to the others)" };
         for waiter in local {
+            // The entries of the batch may be those of another request.
+            let has_entries = !own.is_empty() && waiter.answer_after == AnswerAfter::LocalWrite;
+            let suffix = if has_entries { " (saved on this server; replicating to the others)" } else { "" };
             self.answer_edit(base, waiter.requester, Ok(waiter.description + suffix));
         }
 

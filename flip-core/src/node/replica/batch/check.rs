@@ -202,7 +202,7 @@ impl Replica {
                     let is_local = request.change.is_file() && draft.changes.len() == start;
                     let waiter = draft.accept(&request, description);
                     if is_local {
-                        waiter.answer_after = AnswerAfter::LocalWrite;
+                        waiter.answer_after = AnswerAfter::FileWrite;
                     }
                     return;
                 }

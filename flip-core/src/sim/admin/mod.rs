@@ -103,14 +103,20 @@ pub fn run_admin(case: &AdminCase, with_timeline: bool) -> (AdminOutcome, BTreeS
     wanted.members.iter().for_each(|at| machines.fleet.start(*at));
     machines.pass_time(Duration::from_secs(3));
 
-    let mut story = Vec::new();
+    let (mut story, mut given_up) = (Vec::new(), Vec::new());
     for (accident, pause) in &case.accidents {
         story.push(accident.happen(&mut machines, &mut wanted));
+        // A refused file stays on its disk, and the next start merges it.
+        if let Accident::Reloads(_, items) = accident {
+            let refused =
+                items.iter().map(|item| (*item).to_owned()).filter(|item| !wanted.items.contains(item));
+            given_up.extend(refused.map(|item| (item, true)));
+        }
         machines.pass_time(*pause);
     }
 
     let outcome = AdminOutcome { story, ..AdminOutcome::default() };
-    let mut admin = SimAdmin { machines, wanted, given_up: Vec::new(), outcome };
+    let mut admin = SimAdmin { machines, wanted, given_up, outcome };
     admin.note_removed();
     admin.forget_lost();
     admin.repair();

@@ -265,6 +265,10 @@ fn the_founding_that_prevails_raises_its_number_above_the_other() {
     }));
     let other = voter_set_number(&world.fleet.machines[0]).expect("a set");
     assert!(other > number + 5);
+
+    // Otherwise its file would remove the others from the cluster that it then meets.
+    world.fleet.machines[0].file = founder_file(0, 3, &world.timings(), 0);
+    world.fleet.crash(0, 0);
     world.end();
     assert_unbroken(&world);
     assert!(set_number(&world) > other);

@@ -533,7 +533,8 @@ fn routes_of_an_earlier_life_are_found_by_their_number() {
 
         // If a route cannot be added, the previous steps are undone.
         let mut wrong = config;
-        wrong.systems[0].items.edit(0).ip.as_mut().unwrap().parts[0].routes[0].via = Some([10, 200, 0, 1].into());
+        wrong.systems[0].items.edit(0).ip.as_mut().unwrap().parts[0].routes[0].via =
+            Some([10, 200, 0, 1].into());
         let systems = Systems::open(&wrong).unwrap();
         let error = alive(&systems, 0).await.unwrap_err();
         assert!(error.starts_with("cannot add the route to 0.0.0.0/0 in table 100: "), "{error}");

@@ -2,13 +2,12 @@
 //! orchestrator draws it; but a server that has seen a later state of the disk gives it away.
 
 use flip_core::internal::sim::{ChurnPlan, ChurnStep, ChurnWorld, disk_id};
-use flip_core::sim::{ChurnCase, };
+use flip_core::sim::ChurnCase;
 
 #[test]
 fn a_snapshot_counts_as_a_lost_disk_if_it_is_outdated() {
     for (seed, is_outdated) in [(1, false), (2, true), (3, true), (4, true)] {
-        let plan =
-            ChurnPlan { founders: 3, is_migrating: false, ..ChurnCase::draw(seed * 10).plan };
+        let plan = ChurnPlan { founders: 3, is_migrating: false, ..ChurnCase::draw(seed * 10).plan };
         let mut world = ChurnWorld::new(&plan, true);
         world.begin();
         world.end();

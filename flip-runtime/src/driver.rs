@@ -67,7 +67,7 @@ enum Completion {
 
 /// A node with its sockets and its clock.
 pub struct Driver {
-    /// The state machine. Give it inputs only by [`Driver::feed`].
+    /// The state machine. Give it inputs only by [`Driver::deliver`].
     pub node: Node,
     /// Its ports.
     pub sockets: Box<dyn Sockets>,

@@ -156,7 +156,7 @@ pub const MAX_INACTIVE_REASONS: usize = 16;
 pub const MAX_SCRIPT_FACT_NAME_LEN: usize = 48;
 /// Total length of a node's script facts and reasons, in bytes. They fit into one datagram.
 pub const MAX_SCRIPT_FACTS_LEN: usize = 900;
-/// Length of a user message between systems of two nodes ([`Input::Say`](crate::Input::Say)),
+/// Length of a user message between systems of two nodes ([`crate::Input::SendMessage`]),
 /// in bytes. It fits into one datagram.
 pub const MAX_USER_MESSAGE_LEN: usize = 1_000;
 /// Rate limit for user messages, per second and sender.

@@ -132,7 +132,7 @@ impl Builder {
     }
 
     /// Sets the generation of this run, which must be larger than those of all earlier runs; the
-    /// default is [`generation`](crate::clock::generation).
+    /// default is [`generation`](flip_runtime::clock::generation).
     #[must_use]
     pub const fn generation(mut self, generation: u64) -> Self {
         self.state.generation = Some(generation);

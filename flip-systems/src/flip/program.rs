@@ -44,7 +44,7 @@ pub trait Program: Send {
 
     /// Stores this generation: the next start must use a larger one ([`Builder::generation`]). A
     /// program that stores nothing relies on the clock; see
-    /// [`generation`](crate::clock::generation).
+    /// [`generation`](flip_runtime::clock::generation).
     fn store_generation(&mut self, generation: u64) {}
 
     /// Stores the longest lease duration in use: the next start must get it

@@ -43,7 +43,7 @@ impl Membership {
         }
     }
 
-    /// Records that an [`Output::Stream`](crate::io::Output::Stream) brought no answer. Long
+    /// Records that an [`Output::Stream`](crate::Output::Stream) brought no answer. Long
     /// messages to this server are sent as UDP fragments instead.
     pub(crate) fn on_stream_failed(&mut self, cx: &mut Ctx, to: SocketAddr, fault: &StreamFault) {
         let Some(server) = cx.server_at(to) else { return };

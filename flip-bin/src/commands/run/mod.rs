@@ -8,8 +8,7 @@
 //!
 //! If the item has a lease, `deadlines` enforces it. The command gets the lease's fencing token.
 //!
-//! With `--no-wait`, it exits if another server holds the item
-//! (`remote_holder`).
+//! With `--no-wait`, it exits if another server holds the item (`remote_holder`).
 
 mod connection;
 mod daemon_link;

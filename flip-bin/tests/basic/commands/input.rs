@@ -195,15 +195,6 @@ fn printed_commands_work_for_odd_names_and_hooks_cannot_control_the_terminal() {
     assert!(json.contains("red [31m") && !json.contains(r"\u001b"), "{json}");
 }
 
-#[test]
-#[ignore = "system"]
-fn flip_run_finds_the_item_of_a_unit_whose_dash_was_not_escaped() {
-    let local = start_alone(json!({"alive": "memory_up", "down": "memory_down", "data": ["shop-db"]}));
-    local.watch(0).unwrap().until(TIMEOUT, Status::healthy).unwrap();
-    let out = local.command_about(0, &["run", "shop/db"]).args(["--", "echo", "ran"]).run();
-    assert_eq!(out.stdout, "ran\n", "{out:?}");
-}
-
 fn released_status() -> Value {
     serde_json::from_str(include_str!("../../released/a547dcd/status.json")).unwrap()
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::rows::Settings as _;
 use super::{
     ClusterKey, ClusterRules, Config, DEFAULT_LEASE_TTL, DEFAULT_ORPHAN_TTL, HookSettings, Item, ItemPolicy,
     LogLevel, LuaConfig, PrivilegeSettings, Profile, ReleaseMechanism, Servers, System, SystemKind,
@@ -38,7 +39,7 @@ impl Config {
             admin: None,
             frozen: None,
             checks_pause: false,
-            rules: ClusterRules::default(),
+            rules: ClusterRules::defaults(),
             pools: Vec::new(),
             federation: None,
         }

@@ -27,7 +27,7 @@ use super::script::Script;
 use super::{json, library};
 use crate::system::token::fencing_token;
 
-/// What a [`EntryPoint::SilentHook`] that returns nothing is told.
+/// The error of a [`EntryPoint::SilentHook`] that has returned nothing.
 pub(super) const NO_ANSWER: &str =
     "the script returned nothing, which no longer means true; add `return true`";
 

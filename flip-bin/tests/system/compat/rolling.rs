@@ -9,8 +9,9 @@ use std::time::Instant;
 use flip_tests::cluster::{ClusterSpec, name};
 use flip_tests::lab::{Lab, Process, Who, host_ip, vip};
 use flip_tests::probe::Holders;
+use flip_tests::until::until;
 use rustix::process::Signal;
-use serde_json::json;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::released;
@@ -136,4 +137,54 @@ fn the_config_of_the_original_flip() {
 
     let site = Site { lab, dir, servers: ["flip", "flip1", "flip2"].map(|id| (id.to_owned(), host)).into() };
     site.upgrade_and_go_back(&["192.168.0.1", "192.168.0.2"].map(|ip| ip.parse().unwrap()));
+}
+
+/// In 0.1.5 without an edition, a check that returns nothing passes.
+#[test]
+#[ignore = "scripts/dev/compat runs it"]
+fn a_check_that_returns_nothing_takes_no_address_away() {
+    const CHECK: &str =
+        r#"return { check = function() if flip.read("answer") == "yes" then return true end end }"#;
+    let site = Site::of_three_hosts();
+    let write = |name: &str, text: &str| fs::write(site.dir.path().join(name), text).unwrap();
+    let mut config = ClusterSpec::new(3, 1, "balanced").config();
+    let system = &mut config["cluster"]["system"]["ip"];
+    system["checks"] = json!([{"type": "lua", "script": "silent", "interval": 200}]);
+    system["when_all_fail"] = json!("release");
+    write("cluster.json", &config.to_string());
+    write("scripts/silent.lua", CHECK);
+    write("answer", "");
+
+    let mut daemons: Vec<_> = (0..3).map(|n| site.start(&released(), n)).collect();
+    site.command(&released(), 0, &["status", "--wait", "60"]).run().ok();
+    for daemon in &mut daemons {
+        daemon.kill().unwrap();
+    }
+    let _daemons: Vec<_> = (0..3).map(|n| site.start(flip(), n)).collect();
+
+    let status = || site.command(flip(), 0, &["status", "--json"]).run().stdout;
+    let is_active = || status().contains(r#""state":"active""#);
+    until("the advice", TIMEOUT, status, || status().contains("add `return true`") && is_active());
+
+    let export = || site.command(flip(), 0, &["export", "--config", "cluster.json"]).run().stdout;
+    let timeout = || {
+        let exported: Value = serde_json::from_str(&export()).unwrap_or_default();
+        exported["cluster"]["system"]["ip"]["checks"][0]["timeout"].clone()
+    };
+    until("the old timeout", TIMEOUT, export, || timeout() == 5000);
+    assert!(is_active(), "{}", status());
+
+    // Once the script has said yes on each server, nothing means no.
+    write("answer", "yes");
+    for n in 0..3 {
+        let own = || site.command(flip(), n, &["status"]).run();
+        until(
+            "the check passes",
+            TIMEOUT,
+            || own().stdout,
+            || own().is_ok() && !own().stdout.contains("return true"),
+        );
+    }
+    write("answer", "");
+    until("the address is released", TIMEOUT, status, || !is_active());
 }

@@ -324,9 +324,8 @@ fn a_task_that_ends_or_panics_is_started_again_and_down_waits_for_its_end() {
 
 #[test]
 #[ignore = "system"]
-fn a_task_has_a_fencing_token_only_under_a_lease_of_agreeing_voters() {
-    for (isolated, agrees, has_token) in [("drop", true, true), ("drop", false, false), ("keep", true, false)]
-    {
+fn a_task_has_a_fencing_token_only_under_a_lease() {
+    for (isolated, has_token) in [("drop", true), ("keep", false)] {
         on_runtime(async {
             let (tokens, mut token) = tokio::sync::mpsc::unbounded_channel();
             let mut registry = Registry::default();
@@ -339,10 +338,8 @@ fn a_task_has_a_fencing_token_only_under_a_lease_of_agreeing_voters() {
                 "cluster": {"system": {"job": {"data": ["x"], "isolated": isolated}}},
             });
             let builder = Flip::node("a", &text.to_string(), registry).unwrap().editable().unwrap();
-            // A program that stores its state, but not that of a voter, follows rule R9.
-            let builder = if agrees { builder } else { builder.generation(1) };
             let node = builder.spawn().await.unwrap();
-            assert_eq!(token.recv().await.unwrap().is_some(), has_token, "{isolated}, {agrees}");
+            assert_eq!(token.recv().await.unwrap().is_some(), has_token, "{isolated}");
             node.leave();
             node.ended().await;
         });

@@ -7,7 +7,6 @@ use std::path::Path;
 use std::process::Command;
 
 use flip_core::config::{ClusterKey, bounds, to_json};
-use flip_core::status::Status;
 use flip_core::wire::ring::key_id;
 use flip_lab::local::Local;
 use flip_lab::until::until;

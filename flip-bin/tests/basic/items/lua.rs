@@ -495,6 +495,7 @@ fn scripts_after_a_plan_and_for_health_checks() {
       end }";
     let check = "return { check = function(item)
         if pcall(flip.read, '@/' .. flip.node .. '.sick') then return false, item .. ' is sick' end
+        return true
       end }";
     let (dir, local) = cluster(
         &[

@@ -60,6 +60,8 @@ impl Site {
 fn a_lost_lease_ends_all_processes_of_a_unit_but_those_of_its_stop_command() {
     let site = Site::new(&json!({ "name": "store", "stop_timeout": "2s" }));
     site.wait_for("writes a", 1);
+    // The third machine may still be booting. Without its vote, b would get no lease.
+    site.machines[0].type_in("flip status --wait 120").unwrap();
 
     site.services.lab.cut(0).unwrap();
     let log = site.wait_for("writes b", 10);

@@ -42,7 +42,8 @@ fn nagios_can_tell_an_outage_from_a_missing_daemon() {
     local.flip(0, &["status", "--wait", "0"]).exits(2);
 
     local.start(0).unwrap();
-    nagios_says(&local, 2, "FLIP CRITICAL: not served: x is active nowhere");
+    // It is first nowhere, and then here although its check fails, because no server is healthier.
+    nagios_says(&local, 2, "FLIP CRITICAL: not served: x is active ");
 }
 
 #[test]

@@ -194,7 +194,11 @@ fn who_could_take_an_item_if_its_holder_died() {
         }),
         ("all are well", None, |_, _| {}),
         ("b is drained", None, |_, now| now.servers[1].drained = true),
-        ("b is drained, and c reports that it is not fit", Some(TakeoverBlocker::Servers), |_, now| {
+        ("b is drained, and c reports that it is not fit", None, |_, now| {
+            (now.servers[1].drained, now.servers[2].inactive) = (true, true);
+        }),
+        ("the same without a last resort", Some(TakeoverBlocker::Servers), |config, now| {
+            config.rules.drained_as_last_resort = false;
             (now.servers[1].drained, now.servers[2].inactive) = (true, true);
         }),
         ("no link on b and c", Some(TakeoverBlocker::Servers), |config, now| {

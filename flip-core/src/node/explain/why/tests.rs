@@ -109,6 +109,7 @@ fn a_failover_names_the_voters_and_the_move() {
 fn every_reason_against_a_server_is_named() {
     let mut cluster = TestCluster::new("abc", |config| {
         plain(config);
+        config.rules.drained_as_last_resort = false;
         config.systems[0].items.edit(0).checks = vec![testing::program_check("/x")];
     });
     cluster.run(MS(2000));

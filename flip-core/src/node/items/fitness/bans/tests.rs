@@ -13,6 +13,8 @@ fn failed_at_home() -> TestCluster {
         system.release = ReleaseMechanism::Hook;
         system.hooks.runs_services = true;
         system.hooks.cool_down = 5 * SECOND;
+        // So that a drain takes a server out.
+        config.rules.drained_as_last_resort = false;
     });
     cluster.effects.broken = Some(0);
     cluster.run_until(|cluster| cluster.state(0) == ItemState::Failing && cluster.holders().len() == 1);

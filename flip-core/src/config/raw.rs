@@ -369,7 +369,11 @@ pub(super) fn report_unknown_key(
     let help = match (help_for_other_tool_key(key.value, known), near) {
         (Some(help), _) => help.to_owned(),
         (None, Some(near)) => format!("did you mean `{near}`?"),
-        (None, None) => format!("valid keys: {}", format_names(known.iter().copied())),
+        (None, None) => {
+            // Stored configs have these keys, but nobody should write them.
+            let useful = known.iter().copied().filter(|key| !["edition", "first", "reload"].contains(key));
+            format!("valid keys: {}", format_names(useful))
+        }
     };
     problems.error(&key.at, format!("unknown key `{key}`"), help);
     near

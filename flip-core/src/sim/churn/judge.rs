@@ -89,11 +89,12 @@ impl ChurnJudge {
         self.requests.iter().any(|record| matches!(&record.request, Request::Vote(id, false) if id == name))
     }
 
-    pub(super) fn has_only_unacknowledged_removal(&self, name: &str) -> bool {
+    /// Returns whether the latest removal of a server that was not refused got no acknowledgement. An
+    /// earlier one does not count, because the server may have joined again since.
+    pub(super) fn has_unacknowledged_removal(&self, name: &str) -> bool {
         let removal = Request::Remove(name.to_owned());
-        let has =
-            |succeeded| self.requests.iter().any(|it| it.request == removal && it.succeeded == succeeded);
-        has(None) && !has(Some(true))
+        let latest = self.requests.iter().rfind(|it| it.request == removal && it.succeeded != Some(false));
+        latest.is_some_and(|it| it.succeeded.is_none())
     }
 
     pub(super) fn has_removal_request(&self, name: &str) -> bool {

@@ -229,8 +229,7 @@ impl ChurnWorld {
             let id = name_of(gone);
             let is_overruled =
                 gone < self.founders && self.file_version > 1 && self.judge.has_removal_request(&id);
-            let is_lost =
-                self.judge.has_only_unacknowledged_removal(&id) || self.judge.late_joiners.contains(&id);
+            let is_lost = self.judge.has_unacknowledged_removal(&id) || self.judge.late_joiners.contains(&id);
             if self.fleet.machines[gone].is_gone && named.contains(&id) && (is_overruled || is_lost) {
                 // If no member has the config any more, the refusal asks for `--force`.
                 let force = !self.has_complete_catalog(at);

@@ -219,18 +219,16 @@ impl ChurnWorld {
         self.fleet.machines[at].node.as_ref().and_then(Node::catalog).is_some_and(Catalog::is_complete)
     }
 
-    /// Removes servers again that have stopped for a removal which P9 does not keep: a file of a
-    /// higher version took its place, their request to join arrived after it, or it was never
-    /// acknowledged and no member has it. If they cost no quorum, no hint asks for it.
+    /// Removes servers again that have stopped for a removal which P9 does not keep: their request
+    /// to join arrived after it, or it was never acknowledged and no member has it. If they cost no
+    /// quorum, no hint asks for it.
     fn repeat_lost_removals(&mut self) {
         let Some(at) = self.members().first().map(|at| self.editor(*at)) else { return };
         let named = self.fleet.machines[at].members();
         for gone in 0..self.fleet.machines.len() {
             let id = name_of(gone);
-            let is_overruled =
-                gone < self.founders && self.file_version > 1 && self.judge.has_removal_request(&id);
             let is_lost = self.judge.has_unacknowledged_removal(&id) || self.judge.late_joiners.contains(&id);
-            if self.fleet.machines[gone].is_gone && named.contains(&id) && (is_overruled || is_lost) {
+            if self.fleet.machines[gone].is_gone && named.contains(&id) && is_lost {
                 // If no member has the config any more, the refusal asks for `--force`.
                 let force = !self.has_complete_catalog(at);
                 self.judge.is_forced |= force;

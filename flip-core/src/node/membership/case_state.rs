@@ -49,8 +49,7 @@ pub(super) struct CaseWindow {
     /// Contact pings that were sent in this window, and the number of their answers.
     pub(super) contact_sent: u32,
     pub(super) contact_answers: u32,
-    /// Other servers that answered in this window, and when the newest ping that they answered was
-    /// sent.
+    /// Other servers that answered in this window, and when they did so last.
     pub(super) contacts: SortedMap<usize, Time>,
 }
 
@@ -93,13 +92,15 @@ impl Case {
         self.silent_windows > 0
     }
 
-    /// Records that a contact ping sent at `sent` was answered, if it belongs to this window.
-    pub(crate) fn contact_answered(&mut self, from: usize, sent: Time) {
-        if sent >= self.window.start {
-            let newest = self.window.contacts.entry(from).or_insert(sent);
-            *newest = (*newest).max(sent);
-            self.window.contact_answers += 1;
+    /// Records that a contact ping sent at `sent` was answered.
+    ///
+    /// An answer to a ping of an earlier window counts too, because the subject has had as long for
+    /// its own. Otherwise a round trip above the window would rule out every verdict.
+    pub(crate) fn contact_answered(&mut self, from: usize, sent: Time, now: Time) {
+        if sent >= self.opened {
+            self.window.contacts.insert(from, now);
         }
+        self.window.contact_answers += u32::from(sent >= self.window.start);
     }
 
     /// Returns the number of other servers that answered recently: in the second half of the
@@ -107,7 +108,7 @@ impl Case {
     /// lengthens the current window, so answers from its start do not prove contact at its end.
     pub(super) fn recent_contacts(&self, window: Duration, now: Time) -> usize {
         let since = now - (now.since(self.window.start) / 2).max(window * 3);
-        self.window.contacts.values().filter(|sent| **sent >= since).count()
+        self.window.contacts.values().filter(|answered| **answered >= since).count()
     }
 
     /// Returns the share of this window's contact pings that were lost. The newest `per_round`

@@ -70,7 +70,7 @@ impl Membership {
             && cx.config.voters.contains(&server)
             && let Some(case) = self.cases.get_mut(&subject)
         {
-            case.contact_answered(server, ping.sent);
+            case.contact_answered(server, ping.sent, cx.now);
         }
 
         // The generation grows with each start of a server. A pong from an earlier run does not

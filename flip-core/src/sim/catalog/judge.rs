@@ -111,6 +111,14 @@ impl SimWorld {
             // Two majorities share a server, which would have reported that the other record
             // counts. Two halves of a pair with `"quorum": 1` do not.
             let local = local || copies < quorum::majority(voters.len());
+            // A record that has lost to another request for the same value undoes nothing any more.
+            let is_overridden = |acked: &AcknowledgedEdit| {
+                catalogs.acknowledged.iter().any(|later| {
+                    later.key == key
+                        && later.record.value == record.value
+                        && later.record.beats(&acked.record, key.hash())
+                })
+            };
             let before = catalogs.acknowledged.iter().find(|acked| {
                 !local
                     && !acked.local
@@ -119,6 +127,7 @@ impl SimWorld {
                     && acked.at <= since
                     && acked.record.value != record.value
                     && acked.record.beats(&record, key.hash())
+                    && !is_overridden(acked)
             });
             if let Some(before) = before.filter(|_| ever < quorum::majority(voters.len())) {
                 let before = &before.record;

@@ -47,7 +47,7 @@ const WEIGHTS: [(Fault, u32); 13] = [
     (Fault::Removal, 2),
     (Fault::Replacement, 1),
     (Fault::Vote, 3),
-    (Fault::Reload, 1),
+    (Fault::Reload, 4),
 ];
 
 /// Returns the pause after a step: none, so that faults come at once, or up to more than a lease.
@@ -103,7 +103,7 @@ pub(super) struct Nemesis {
     blank: Vec<(String, bool)>,
     /// The servers whose vote or membership was changed in this round.
     changed: BTreeSet<String>,
-    /// A file of a higher version takes back removals of its servers, so a round has only one of the two.
+    /// A file may add a server that is being removed, so a round has only one of the two.
     has_reloaded: bool,
     has_removed: bool,
     counts: BTreeMap<Fault, usize>,

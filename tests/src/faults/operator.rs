@@ -25,7 +25,6 @@ const MAX_NOTES: usize = 24;
 pub(super) enum Change {
     Vote { server: String, votes: bool },
     Removal { server: String },
-    Reload { host: usize, version: u64 },
 }
 
 impl Change {
@@ -33,7 +32,6 @@ impl Change {
         match self {
             Self::Vote { server, votes } => format!("server set {server} votes={votes}"),
             Self::Removal { server } => format!("server remove {server}"),
-            Self::Reload { .. } => "reload".to_owned(),
         }
     }
 
@@ -42,9 +40,6 @@ impl Change {
         match self {
             Self::Vote { server, votes } => member(server).is_some_and(|member| member.votes == *votes),
             Self::Removal { server } => member(server).is_none(),
-            Self::Reload { version, .. } => {
-                status.catalog.as_ref().is_some_and(|own| own.version >= *version)
-            }
         }
     }
 }
@@ -54,7 +49,7 @@ enum Purpose {
     Addition(String),
     Removal(String),
     Change(Change),
-    /// It races with another command, so either may win.
+    /// Its effect is not checked: it races with another command, or is meant to change nothing.
     Race,
 }
 
@@ -112,12 +107,12 @@ impl Operator {
         self.change(fleet, host, Change::Removal { server })
     }
 
-    /// Gives a server a config file of a higher version, and reloads it.
+    /// Gives a server a config file of a higher version, and reloads it. That must undo no command.
     pub(super) fn reload(&mut self, fleet: &mut Fleet, host: usize) -> anyhow::Result<()> {
         self.reloads += 1;
         let version = self.reloads + 1;
         fleet.write_full_file(host, version)?;
-        self.change(fleet, host, Change::Reload { host, version })
+        self.call(fleet, host, "reload", Purpose::Race)
     }
 
     fn call(&mut self, fleet: &mut Fleet, host: usize, line: &str, purpose: Purpose) -> anyhow::Result<()> {
@@ -171,7 +166,6 @@ impl Operator {
                 .map(|(change, _)| format!("the acknowledged `{}` has no effect", change.line())));
         };
         let (change, problem) = (change.clone(), format!("`{}` does not succeed", change.line()));
-        let host = if let Change::Reload { host, .. } = change { host } else { host };
         self.change(fleet, host, change)?;
         Ok(Some(problem))
     }

@@ -80,6 +80,7 @@ impl Membership {
             cx.changes.reannounce_all |= self.ever_had_quorum;
             self.ever_had_quorum = true;
             self.first_quorum_at.get_or_insert(cx.now);
+            self.returned_at.get_or_insert(cx.now);
             cx.changes.quorum_gained = true;
             cx.event(Event::QuorumSeen);
             self.isolated_since = None;

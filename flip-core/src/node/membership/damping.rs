@@ -102,18 +102,18 @@ impl Membership {
     }
 
     /// Returns since when the other servers count this node as up. Unless one of them has named an
-    /// earlier time, that is taken to be its first quorum. If this node counted from its own start,
-    /// it would take items back while the others still hold them. If it counted from a later time,
-    /// they would leave items to it that it does not take yet.
+    /// earlier time, that is taken to be the first quorum of its generation. If this node counted
+    /// from its own start, it would take items back while the others still hold them. If it counted
+    /// from a later time, they would leave items to it that it does not take yet.
     pub(crate) fn own_up_since(&self, cx: &Ctx, now: Time) -> Time {
-        let estimate = self.first_quorum_at.unwrap_or(now);
+        let estimate = self.returned_at.unwrap_or(now);
         let since = self.seen_up_since.map_or(estimate, |seen| seen.min(estimate));
         self.view.get(cx.config.me).since.max(since)
     }
 
     /// Returns the time from which a server may get items.
     pub(crate) fn hold_down_end(&self, cx: &Ctx, server: usize, now: Time) -> Time {
-        let since = if server == cx.config.me && self.first_quorum_at.is_some() {
+        let since = if server == cx.config.me && self.returned_at.is_some() {
             self.own_up_since(cx, now)
         } else {
             self.view.get(server).since
@@ -218,7 +218,7 @@ mod tests {
 
         let expiry = now + limits::FLAP_WINDOW;
         let returned = expiry - MS(20_000);
-        members.first_quorum_at = Some(returned);
+        members.returned_at = Some(returned);
         assert_eq!(members.hold_down_end(cx, 0, returned), expiry);
     }
 

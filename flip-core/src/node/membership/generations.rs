@@ -30,6 +30,9 @@ impl Membership {
 
         let me = cx.config.me;
         self.view.alive(me, cx.generation, cx.now);
+        // Behind a cut, the others may hear of this generation much later.
+        self.returned_at = self.has_quorum.then_some(cx.now);
+        self.seen_up_since = None;
         cx.emit(StateWrite::Generation(cx.generation));
         cx.event(Event::DeclaredDown { old, new: cx.generation });
         self.swim.change_identity(self.peer(cx, me), cx.now);

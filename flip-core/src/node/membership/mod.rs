@@ -121,6 +121,8 @@ pub(crate) struct Membership {
     handshakes_until: Option<Time>,
     /// When this node first saw a quorum.
     pub(crate) first_quorum_at: Option<Time>,
+    /// The same for its present generation.
+    returned_at: Option<Time>,
     /// The earliest time since which another server is known to count this node as up.
     seen_up_since: Option<Time>,
     /// Since when this node has seen a quorum without a break.
@@ -161,6 +163,7 @@ impl Membership {
             ever_had_quorum: false,
             handshakes_until: None,
             first_quorum_at: None,
+            returned_at: None,
             seen_up_since: None,
             quorum_since: None,
             leaving: None,
@@ -198,6 +201,7 @@ impl Membership {
             ever_had_quorum: _,
             handshakes_until: _,
             first_quorum_at: _,
+            returned_at: _,
             seen_up_since: _,
             quorum_since: _,
             leaving,

@@ -12,7 +12,8 @@
 //! | --- | --- |
 //! | `applied HASH` | an entry or a key that a file has changed since the base |
 //! | `seen HASH` | nothing: a file with this hash was loaded |
-//! | `latest file` | the hash of the file that was merged last, and the highest `version` |
+//! | `latest file` | the hash of the file that was merged last, and its `version` or a higher one |
+//! | `version N` | N: a file with this `version` was merged; only the highest is kept |
 //!
 //! Each key has a note of its own, so that concurrent changes of one entry do not overwrite each
 //! other. All of them expire if a server of 0.1.5 replaces the base by a higher version, as do the
@@ -33,6 +34,7 @@ use crate::catalog::store::Catalog;
 
 const APPLIED_PREFIX: &str = "applied ";
 const SEEN_PREFIX: &str = "seen ";
+const VERSION_PREFIX: &str = "version ";
 const LATEST_FILE: &str = "latest file";
 
 /// How many files are remembered. An older one is no longer recognized as an old copy.
@@ -225,7 +227,9 @@ impl Catalog {
     pub(crate) fn highest_version(&self) -> u64 {
         let merged = self.latest_file().map_or(0, |latest| latest.version);
         let loaded = self.loaded_file().map_or(0, |loaded| loaded.file.version);
-        self.file().version.max(merged).max(loaded)
+        let noted =
+            self.notes_with_prefix(VERSION_PREFIX).into_iter().filter_map(|note| self.read_note(note));
+        noted.fold(self.file().version.max(merged).max(loaded), u64::max)
     }
 }
 
@@ -303,7 +307,17 @@ impl CatalogTransaction {
         version: u64,
         stamp: LamportStamp,
     ) {
-        let latest = LatestFile { hash, version: version.max(catalog.highest_version()) };
+        // Of two files that are merged at once, either may win the note `latest file`.
+        let highest = catalog.highest_version();
+        if version > highest {
+            for note in catalog.notes_with_prefix(VERSION_PREFIX).into_iter().cloned().collect::<Vec<_>>() {
+                self.remove(catalog, note, stamp);
+            }
+            let note = CatalogKey::note(&format!("{VERSION_PREFIX}{version}"));
+            self.set_bound_note(catalog, note, &version.to_string(), stamp);
+        }
+
+        let latest = LatestFile { hash, version: version.max(highest) };
         self.set_bound_note(catalog, CatalogKey::note(LATEST_FILE), &json!(latest).to_string(), stamp);
         self.set_bound_note(catalog, seen_note_key(hash), "true", stamp);
 

@@ -72,6 +72,13 @@ impl VoterAgreement {
             return true;
         }
 
+        // The voters may be giving this server a seat just now, before they hear that it stops.
+        let may_get_seat =
+            self.goal.as_ref().is_some_and(|goal| goal.may_seat(&set.voters, &cx.config.my().id));
+        if may_get_seat && waited < STOP_DELAY {
+            return true;
+        }
+
         // This server has no seat, but a voter that stops too may be about to hand its seat to it.
         cx.config.voters.iter().any(|&voter| {
             base.members.view.is_up(voter) && base.gossip.is_departing(cx, &base.members, voter)

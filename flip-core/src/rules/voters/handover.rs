@@ -151,6 +151,12 @@ impl VoterGoal {
     pub(crate) fn servers_without_seat(&self, current: &[Voter]) -> impl Iterator<Item = &str> {
         self.unseated_voters(current).chain(self.ranked_spares(current))
     }
+
+    /// Returns whether a server may get a seat although no voter leaves.
+    pub(crate) fn may_seat(&self, current: &[Voter], name: &str) -> bool {
+        let fills_set = current.len() < AUTO_VOTER_TARGET && self.spares.contains_key(name);
+        fills_set || self.unseated_voters(current).chain(self.useful_spares(current)).any(|it| it == name)
+    }
 }
 
 fn count_staying(voters: &[Voter], presence: impl Fn(&str) -> Presence) -> usize {

@@ -471,3 +471,36 @@ fn two_members_that_were_forgotten_behind_a_cut_get_their_votes_back() {
     ];
     excuses_of(plan, steps);
 }
+
+/// The only voter gives seats to two members, just as they are told to stop.
+#[test]
+fn members_that_stop_as_they_get_their_seats_leave_a_quorum() {
+    let plan =
+        OrchestratorPlan { seed: 147_201_924, ..plan(Workload::ListedSeeds { has_state_dir: false }, 6) };
+    let steps = vec![
+        (Step::KeepEditing, 269),
+        (Step::Rest, 1292),
+        (Step::Rest, 0),
+        (Step::SlowDown { sender: None, round_trip_ms: 212, ramp_ms: 10_768 }, 0),
+        (Step::ScaleToOne, 774),
+        (Step::ScaleToOne, 141),
+    ];
+    let excuses = excuses_of(plan, steps);
+    assert!(!excuses.iter().any(|excuse| excuse.contains("force_quorum")), "{excuses:?}");
+}
+
+/// The item's home has a full disk. It lacks the item, and does not answer the heir, which is new.
+#[test]
+fn a_stranded_item_is_served_although_its_heir_knows_of_no_skew() {
+    let plan = OrchestratorPlan { seed: 147_201_943, ..plan(Workload::Daemons, 5) };
+    let steps = vec![
+        (Step::Rest, 943),
+        (Step::FillDisk { at: 209 }, 4495),
+        (Step::Rest, 604),
+        (Step::ScaleOut { by: 3 }, 1153),
+        (Step::Rest, 59),
+        (Step::AddItem { at: 771 }, 6680),
+    ];
+    let excuses = excuses_of(plan, steps);
+    assert!(!excuses.iter().any(|excuse| excuse.contains("not served")), "{excuses:?}");
+}

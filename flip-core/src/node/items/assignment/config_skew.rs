@@ -28,6 +28,13 @@ use crate::node::items::Items;
 use crate::node::items::assignment::Assignment;
 use crate::node::items::base::LowerLayers;
 
+/// The servers that may inherit a stranded item.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Heirs {
+    SameConfig,
+    ThisServer,
+}
+
 impl Items {
     /// Schedules a look for stranded items, because this node or a peer has changed its config.
     /// That takes a pass over all items, so a large cluster first gives the change time to spread.
@@ -79,20 +86,30 @@ impl Items {
             return false;
         }
 
-        self.place_over_same_config(base, at.system);
-        self.assignment.same_config_placement[&at.system].holders(at.item).contains(&base.cx.config.me)
+        // The heir may not know of the skew: a server whose config lacks the heir does not answer it.
+        // So the others take their turns afterwards.
+        let me = base.cx.config.me;
+        let turn = since + CONFIG_SKEW_DELAY * (8 + me as u32);
+        let has_turn = now >= turn && !base.gossip.must_release_all(&base.cx, &base.members, me);
+        self.is_heir(base, at, Heirs::SameConfig) || (has_turn && self.is_heir(base, at, Heirs::ThisServer))
     }
 
-    /// Places a system over the servers that run this node's config, unless that result is cached.
-    fn place_over_same_config(&mut self, base: &mut LowerLayers, system: usize) {
-        if !self.assignment.same_config_placement.contains_key(&system) {
+    /// Returns whether an item comes here if its system is placed over the `heirs`.
+    fn is_heir(&mut self, base: &mut LowerLayers, at: ItemRef, heirs: Heirs) -> bool {
+        let me = base.cx.config.me;
+        let key = (at.system, heirs);
+        if !self.assignment.heir_placements.contains_key(&key) {
             let mut usable = base.members.usable_servers(&base.cx, base.members.has_quorum);
             for (server, usable) in usable.iter_mut().enumerate() {
-                *usable &= !base.members.has_other_config(server);
+                *usable &= match heirs {
+                    Heirs::SameConfig => !base.members.has_other_config(server),
+                    Heirs::ThisServer => server == me,
+                };
             }
-            let placement = self.place_over(base, system, &usable);
-            self.assignment.same_config_placement.insert(system, placement);
+            let placement = self.place_over(base, at.system, &usable);
+            self.assignment.heir_placements.insert(key, placement);
         }
+        self.assignment.heir_placements[&key].holders(at.item).contains(&me)
     }
 }
 

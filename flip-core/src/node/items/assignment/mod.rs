@@ -40,9 +40,9 @@ pub(crate) struct Assignment {
     placement: Vec<Placement>,
     /// The placement that applies while there is no quorum.
     reachable: ReachablePlacement,
-    /// By system, the placement without the servers that run another config. Computed when
+    /// By system, the placements over the servers that may inherit stranded items. Computed when
     /// needed.
-    same_config_placement: SortedMap<usize, Placement>,
+    heir_placements: SortedMap<(usize, config_skew::Heirs), Placement>,
     /// The earliest time at which placement is computed again, unless that is urgent.
     next_placement: Time,
     /// Placement was never computed, or is put off because more servers may be declared down in a
@@ -80,7 +80,7 @@ impl Assignment {
         let Self {
             placement,
             reachable,
-            same_config_placement,
+            heir_placements,
             next_placement: _,
             is_pending: _,
             has_new_placement: _,
@@ -100,7 +100,7 @@ impl Assignment {
         }
         *awaits_homes = config.systems.iter().map(awaits_first_round).collect();
         reachable.invalidate();
-        same_config_placement.clear();
+        heir_placements.clear();
     }
 
     /// Returns the items that placement assigns to a server. That takes a pass over all items.
@@ -159,7 +159,7 @@ impl Assignment {
 
     /// Forgets the placement among the servers that run this node's config.
     pub(super) fn on_peer_config_changed(&mut self) {
-        self.same_config_placement.clear();
+        self.heir_placements.clear();
     }
 
     #[cfg(any(test, feature = "sweeps"))]

@@ -94,7 +94,7 @@ impl Assignment {
     /// Marks the placements beside the main one as outdated.
     pub(crate) fn invalidate_other_placements(&mut self) {
         // This second cache has the placement over the servers that run this node's config.
-        self.same_config_placement.clear();
+        self.heir_placements.clear();
         self.reachable.is_outdated = true;
     }
 }

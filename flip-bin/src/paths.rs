@@ -9,22 +9,16 @@
 //!     .look/web1        the read-only API socket, for every user
 //! ```
 
-use std::env::split_paths;
-use std::ffi::OsString;
-use std::fs::OpenOptions;
-use std::io::{self, ErrorKind, Write};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, lchown};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+pub use flip_systems::flip::state_paths::{ROOT_STATE_DIR, server_dir};
+use flip_systems::flip::state_paths::{default_state_dir, file_name, read_config_path};
 
 use crate::cli::StateArgs;
-use crate::shared::percent_encode;
-
-/// The state dir of root.
-pub const ROOT_STATE_DIR: &str = "/var/lib/flip";
 
 /// The socket's name within a server's folder.
 pub const SOCKET_NAME: &str = "flip.sock";
@@ -32,9 +26,6 @@ pub const SOCKET_NAME: &str = "flip.sock";
 /// The subdirectory of the state dir that holds each daemon's read-only socket. No server's
 /// directory can have this name.
 const READ_ONLY_SOCKET_DIR: &str = ".look";
-
-/// The file in a server's folder that has the path of its daemon's config.
-const CONFIG_PATH_FILE: &str = "config_path";
 
 /// The directories and sockets of one daemon.
 pub struct DaemonPaths {
@@ -58,44 +49,8 @@ impl DaemonPaths {
 /// Returns the state dir: from the command line, from systemd (`StateDirectory=`), /var/lib/flip
 /// for root, else the user's.
 pub fn state_dir(args: &StateArgs) -> anyhow::Result<PathBuf> {
-    if let Some(dir) = &args.state_dir {
-        return Ok(dir.clone());
-    }
-
-    // A service that does not run as root has no other folder, and `flip status` finds it in the
-    // same way.
-    let from_systemd = std::env::var_os("STATE_DIRECTORY").and_then(|dirs| split_paths(&dirs).next());
-    if let Some(dir) = from_systemd.filter(|dir| dir.is_absolute()) {
-        return Ok(dir);
-    }
-
-    if rustix::process::geteuid().is_root() {
-        return Ok(ROOT_STATE_DIR.into());
-    }
-    let absolute = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    match (absolute("XDG_STATE_HOME"), absolute("HOME")) {
-        (Some(state), _) => Ok(state.join("flip")),
-        (None, Some(home)) => Ok(home.join(".local/state/flip")),
-        (None, None) => bail!("neither XDG_STATE_HOME nor HOME is set; specify a directory with --state-dir"),
-    }
-}
-
-/// Returns the folder of one server.
-pub fn server_dir(state_dir: &Path, id: &str) -> PathBuf {
-    state_dir.join(file_name(id))
-}
-
-/// Notes which config a daemon runs, for commands such as `flip check`.
-pub fn record_config_path(server_dir: &Path, config: &Path) {
-    let Ok(config) = std::path::absolute(config) else { return };
-    let record = server_dir.join(CONFIG_PATH_FILE);
-
-    // The folder may belong to the daemon's user, who could plant a symbolic link for root to write
-    // through. So remove the old file and create a new one. Errors are ignored; `flip check` and
-    // `flip export` then need `--config`.
-    let _ = std::fs::remove_file(&record);
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&record);
-    let _ = file.and_then(|mut file| file.write_all(config.as_os_str().as_bytes()));
+    let dir = args.state_dir.clone().or_else(default_state_dir);
+    dir.context("neither XDG_STATE_HOME nor HOME is set; specify a directory with --state-dir")
 }
 
 /// Returns the config of the daemon that runs on this host, if it is a file.
@@ -106,8 +61,7 @@ pub fn daemon_config_path(args: &StateArgs, id: Option<&str>) -> Option<PathBuf>
 
 /// Returns the config with which a server's daemon was last started, if it is a file.
 pub fn recorded_config_path(server_dir: &Path) -> Option<PathBuf> {
-    let recorded = std::fs::read(server_dir.join(CONFIG_PATH_FILE)).ok()?;
-    let config = PathBuf::from(OsString::from_vec(recorded));
+    let config = read_config_path(server_dir)?;
 
     // A daemon that has dropped root could record the path of a file that it has written itself. So
     // trust only a file that belongs to root or to the current user.
@@ -138,12 +92,6 @@ pub fn create_read_only_socket_dir(state_dir: &Path, uid: u32, gid: u32) -> io::
         std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o755))?;
     }
     if found.uid() == uid { Ok(()) } else { lchown(&dir, Some(uid), Some(gid)) }
-}
-
-/// Converts an id to a file name. Ids may have characters that file names may not have.
-fn file_name(id: &str) -> String {
-    let name = percent_encode(id).replace('~', "%7E");
-    if name.starts_with('.') { name.replacen('.', "%2E", 1) } else { name }
 }
 
 /// Finds the socket of the daemon: the named one, that of the named id, or the only one there is.

@@ -30,7 +30,7 @@ pub enum Profile {
 
 impl Profile {
     /// Returns its name in a config, and the length of a lease.
-    const fn name_and_lease(self) -> (&'static str, Duration) {
+    pub(crate) const fn name_and_lease(self) -> (&'static str, Duration) {
         match self {
             Self::Fast => ("fast", Duration::from_secs(1)),
             Self::Balanced => (MemberTiming::DEFAULT.profile, MemberTiming::DEFAULT.lease),
@@ -53,10 +53,36 @@ impl Cluster {
         Builder(Settings {
             name: name.into(),
             secret: secret.as_ref().to_vec(),
-            bind: "0.0.0.0:2200".into(),
-            tags: BTreeMap::from([(MEMBER_FACT.into(), String::new())]),
-            ..Settings::default()
+            ..Builder::default_settings()
         })
+    }
+
+    /// Begins the settings of a server of this config file, which is the daemon's: one that lists
+    /// the servers, or one for joining. It needs the feature `file`. [`Builder::join`] reads the
+    /// file, and reports its errors; its warnings go to the log.
+    ///
+    /// The program gives each system with `"alive": "native"` its handlers, by [`Cluster::system`].
+    /// The file's addresses, scripts and checks need no code, but the features `ip`, `lua` and
+    /// `checks`.
+    ///
+    /// ```no_run
+    /// # use flip::{BoxError, Lease};
+    /// # async fn alive(_: Lease<String>) -> Result<(), BoxError> { Ok(()) }
+    /// # async fn down(_: Lease<String>, (): ()) -> Result<(), BoxError> { Ok(()) }
+    /// # async fn run() -> Result<(), BoxError> {
+    /// let cluster = flip::Cluster::from_file("cluster.json").id("app1").join().await?;
+    /// cluster.system("tenants").serve(alive, down).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// Without an [`id`](Builder::id), the file's `id` counts, or else the name or an address of
+    /// this host. The [state dir](Builder::state_dir) is the daemon's by default.
+    ///
+    /// `seeds`, `profile`, `forget_after` and `priority` override the file. So do `bind`, `expect`
+    /// and `votes` in a file for joining. `advertise`, `also_accept` and `recover_after` are refused.
+    #[cfg(feature = "file")]
+    pub fn from_file(path: impl AsRef<std::path::Path>) -> Builder {
+        Builder(Settings { file: Some(path.as_ref().to_owned()), ..Builder::default_settings() })
     }
 
     /// Starts a cluster of this process alone, for a laptop or a test. It opens no socket, so there
@@ -87,6 +113,10 @@ impl Cluster {
 }
 
 impl Builder {
+    fn default_settings() -> Settings {
+        Settings { tags: BTreeMap::from([(MEMBER_FACT.into(), String::new())]), ..Settings::default() }
+    }
+
     /// Accepts messages under a second secret too. It changes the secret in three rolling updates,
     /// of which each has to end before the next begins:
     ///
@@ -105,7 +135,7 @@ impl Builder {
     /// Sets the IP address and port to listen on, by UDP and TCP. The default is `0.0.0.0:2200`.
     /// With port 0, the kernel chooses one.
     pub fn bind(mut self, addr: impl Display) -> Self {
-        self.0.bind = addr.to_string();
+        self.0.bind = Some(addr.to_string());
         self
     }
 
@@ -165,15 +195,22 @@ impl Builder {
     /// Sets the timing of a new cluster. A process that joins takes the cluster's, and logs a
     /// warning if that differs. So a rolling update does not change it.
     pub const fn profile(mut self, profile: Profile) -> Self {
-        let (profile, lease) = profile.name_and_lease();
-        self.0.timing = MemberTiming { profile, lease, ..self.0.timing };
+        self.0.profile = Some(profile);
+        self
+    }
+
+    /// Sets this member's priority, as the key of a server does: a lower number comes first, and
+    /// members without one come last. Where a system's items cannot be spread evenly, the first
+    /// members get one more. So a [singleton](Cluster::singleton) moves to the first one that is up.
+    pub const fn priority(mut self, priority: u32) -> Self {
+        self.0.priority = Some(priority);
         self
     }
 
     /// Sets when a new cluster forgets a dead member; the default is 30 s.
     /// A forgotten member that is still running joins again by itself.
     pub const fn forget_after(mut self, delay: Duration) -> Self {
-        self.0.timing.forget_after = delay;
+        self.0.forget_after = Some(delay);
         self
     }
 
@@ -197,7 +234,7 @@ impl Builder {
     /// By default, up to five members that [run](crate::SystemBuilder::run) a system vote. Members
     /// that only observe vote while there are fewer than three of those.
     pub const fn votes(mut self, votes: bool) -> Self {
-        self.0.abstains = !votes;
+        self.0.votes = Some(votes);
         self
     }
 
@@ -213,7 +250,9 @@ impl Builder {
 
     /// Stores the member's state in a folder below `dir`, named after its [id](Self::id). Then the
     /// cluster and its items survive a restart of all members at once. By default nothing is
-    /// stored.
+    /// stored, except with `Cluster::from_file`. That uses the daemon's state dir: `$STATE_DIRECTORY`
+    /// under systemd, /var/lib/flip for root, and else ~/.local/state/flip. If a server of another
+    /// cluster has the same id there, the folder's name gets a number, as in `app1~2`.
     ///
     /// A member without an `id` keeps its first one at a new address, if `dir` has no other
     /// member's folder.
@@ -223,13 +262,15 @@ impl Builder {
     }
 
     /// Runs the member on a virtual network instead of sockets, for tests. It has no use for
-    /// [`advertise`](Self::advertise).
+    /// [`advertise`](Self::advertise). Of a config file, only the native systems run there, and the
+    /// state dir has no default.
     pub fn network(mut self, network: &Network) -> Self {
         self.0.network = Some(network.clone());
         self
     }
 
-    /// Starts the member on a thread of its own, and returns when it is in the cluster.
+    /// Starts the member on a thread of its own, and returns when it is in the cluster. A server
+    /// that its file lists is in it at once, and gets items when it has a quorum.
     ///
     /// While the seeds do not answer, or have another name or secret, it keeps trying, and logs the
     /// reason as a `tracing` warning. To give up, drop the future, as [`tokio::time::timeout`]
@@ -248,8 +289,9 @@ impl Builder {
 
 impl fmt::Debug for Builder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Settings { name, bind, seeds, .. } = &self.0;
+        let Settings { file, name, bind, seeds, .. } = &self.0;
         f.debug_struct("Builder")
+            .field("file", file)
             .field("name", name)
             .field("bind", bind)
             .field("seeds", seeds)

@@ -85,7 +85,8 @@ impl Cluster {
     }
 
     /// Runs `handler` on one of the members that call this with the same name: the leader. It stays
-    /// there until that member leaves or dies.
+    /// there until that member leaves or dies, unless another has a better
+    /// [priority](crate::Builder::priority).
     ///
     /// # Errors
     /// As [`Cluster::spread`].
@@ -94,7 +95,7 @@ impl Cluster {
         name: &str,
         handler: impl Fn(Lease<String>) -> F + Send + Sync + 'static,
     ) -> Result<System<String>, Error> {
-        self.system(name).run_infallible(handler).await
+        self.system(name).singleton().run_infallible(handler).await
     }
 
     /// Like [`Cluster::singleton`], for a handler that uses `?`. If it keeps failing,
@@ -123,7 +124,7 @@ impl Cluster {
     where
         F: Future<Output = Result<(), Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
     {
-        self.system(name).run(handler).await
+        self.system(name).singleton().run(handler).await
     }
 
     /// Like [`Cluster::spread`], for `count` shards. [`System::owner_of`] finds the owner of a key.
@@ -181,6 +182,28 @@ impl Cluster {
         let (sender, receiver) = mpsc::channel(Messages::CAPACITY);
         self.0.send(Request::WatchMessages(sender));
         Messages(receiver)
+    }
+
+    /// Moves all items away from the member or daemon with this id, as `flip drain` does. It gets
+    /// none until [`undrain`](Self::undrain). This returns when the moves have begun.
+    ///
+    /// # Errors
+    /// If the cluster has no such server, or this process is no longer a member.
+    pub async fn drain(&self, member: &str) -> Result<(), Error> {
+        self.command(Command::Drain { server: member.to_owned() }).await
+    }
+
+    /// Lets a [drained](Self::drain) member or daemon have items again.
+    ///
+    /// # Errors
+    /// As [`Cluster::drain`].
+    pub async fn undrain(&self, member: &str) -> Result<(), Error> {
+        self.command(Command::Undrain { server: member.to_owned() }).await
+    }
+
+    async fn command(&self, command: Command) -> Result<(), Error> {
+        let result = self.0.command(command).await;
+        result.map(drop).map_err(|error| self.0.command_error(error, ErrorKind::InvalidInput))
     }
 
     /// Makes the cluster go on without the voters that do not answer. Call it on one member, when

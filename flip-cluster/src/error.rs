@@ -18,7 +18,8 @@ pub struct Error {
     source: Option<ErrorSource>,
 }
 
-pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
+/// Any error, for handlers and a `main` that use `?`.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The cause of an error. Nothing changes it, so a panic leaves nothing half done.
 #[derive(Debug)]
@@ -40,12 +41,12 @@ impl Clone for ErrorSource {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// A setting, name, tag, item or message is not valid.
+    /// A setting, config file, name, tag, item or message is not valid.
     InvalidInput,
     /// The port or the state dir cannot be used.
     Io,
     /// It contradicts the cluster: another member has the id, or a system has another number of
-    /// shards.
+    /// shards, or another kind of handler.
     Conflict,
     /// Too few members have answered in time. A change may still take effect.
     TimedOut,

@@ -6,9 +6,14 @@ mod grant;
 use std::fmt;
 use std::sync::Arc;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
-pub(crate) use self::grant::{Grant, HandlerEvent, HandlerReport, LoadPermit, SharedLeaseState};
+pub(crate) use self::grant::{
+    Grant, HandlerEvent, HandlerReport, ItemSettings, LoadPermit, SharedLeaseState,
+};
+use crate::error::Error;
 
 /// A fencing token: a number that grows from each holder of an item to the next.
 ///
@@ -44,6 +49,9 @@ impl fmt::Display for Token {
 /// A process can be paused between that check and its next write. Only the [`token`](Self::token)
 /// closes this gap, and only if the receiver of the write checks it.
 ///
+/// A [replicated](crate::SystemBuilder::replicated) item, and one whose config says
+/// `"isolated": "keep"`, may be on other members too. Its lease holds until it is revoked.
+///
 /// A clone is the same lease, for example for the tasks that serve requests.
 #[derive(Clone)]
 pub struct Lease<T> {
@@ -57,9 +65,24 @@ impl<T> Lease<T> {
         &self.item
     }
 
-    /// Returns the fencing token. It stays the same while the lease is renewed.
+    /// Returns the fencing token. It stays the same while the lease is renewed. It is 0 for an item
+    /// that may be on other members too.
     pub fn token(&self) -> Token {
         Token(self.grant.token)
+    }
+
+    /// Returns the item's settings: `config` of the cluster, of the system and of this server, and
+    /// the item's own keys. A later one wins. If they change, the handler starts again.
+    ///
+    /// # Errors
+    /// If they do not fit the type.
+    pub fn config<C: DeserializeOwned>(&self) -> Result<C, Error> {
+        let settings = &*self.grant.settings;
+        C::deserialize(settings).map_err(|error| {
+            let mut why = error.to_string();
+            settings.iter().for_each(|(key, value)| hide_texts(&mut why, key, value));
+            Error::invalid(format!("the item's settings do not fit {}: {why}", std::any::type_name::<C>()))
+        })
     }
 
     /// Returns whether the lease still holds. It reads the clock, so it is right also in the first
@@ -94,6 +117,20 @@ impl<T> Lease<T> {
     /// stays away for 30 s at least. If no other member can take it, it returns after a second.
     pub fn resign(&self) {
         self.grant.resign();
+    }
+}
+
+/// Replaces each text of a setting in a message of serde by its key, because it may be a secret.
+fn hide_texts(message: &mut String, key: &str, value: &Value) {
+    match value {
+        Value::String(text) => {
+            for quoted in [format!("{text:?}"), format!("`{text}`")] {
+                *message = message.replace(&quoted, &format!("in `{key}`"));
+            }
+        }
+        Value::Array(values) => values.iter().for_each(|value| hide_texts(message, key, value)),
+        Value::Object(values) => values.values().for_each(|value| hide_texts(message, key, value)),
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
     }
 }
 

@@ -250,7 +250,7 @@ pub mod test;
 
 pub use builder::{Builder, Profile};
 pub use cluster::Cluster;
-pub use error::{Error, ErrorKind};
+pub use error::{BoxError, Error, ErrorKind};
 pub use health::{Health, NotReady};
 pub use lease::{Lease, Token};
 pub use member::{Change, Changes, Member};

@@ -61,6 +61,7 @@ pub struct System<T> {
     agent: AgentRef,
     name: Arc<str>,
     kind: DeclarationKind,
+    is_replicated: bool,
     /// The number of items in the declaration.
     count: usize,
     view: Arc<SystemView>,
@@ -73,29 +74,24 @@ impl<T: Item> System<T> {
     /// Without a handler, it only observes them.
     pub(crate) async fn declare(
         agent: &AgentRef,
-        name: &str,
-        kind: DeclarationKind,
-        items: Vec<T>,
+        declaration: &Declaration<'_>,
         handler: Option<Handler>,
         limits: HandlerLimits,
-        replaces: Option<&str>,
     ) -> Result<Self, Error> {
-        let items = item_names(name, items)?;
-        if let Some(replaced) = replaces {
+        if let Some(replaced) = declaration.replaces {
             check_names(replaced, &[])?;
         }
-        let count = items.len();
 
-        let shard_count = (kind == DeclarationKind::Shards).then_some(count);
-        let system = DeclaredSystem::new(handler, limits, shard_count);
+        let system = DeclaredSystem::new(handler, limits, declaration);
         let (view, owners_changed) = system.subscribe();
-        agent.declare(&Declaration { name, kind, items: &items, replaces }, system).await?;
+        agent.declare(declaration, system).await?;
 
         Ok(Self {
             agent: agent.clone(),
-            name: name.into(),
-            kind,
-            count,
+            name: declaration.name.into(),
+            kind: declaration.kind,
+            is_replicated: declaration.is_replicated,
+            count: declaration.items.len(),
             view,
             owners_changed,
             item: PhantomData,
@@ -228,11 +224,18 @@ impl<T: Item> System<T> {
     /// voters has the item, also if it was there before.
     ///
     /// # Errors
-    /// If the system does not come from [`spread`](crate::Cluster::spread), the item is not valid,
-    /// or no majority answers.
+    /// If the system comes neither from [`spread`](crate::Cluster::spread) nor from a config file, the
+    /// item is not valid, or no majority answers.
     pub async fn add(&self, item: T) -> Result<(), Error> {
         let items = item_names(&self.name, [item])?;
-        let declaration = Declaration { name: &self.name, kind: self.kind, items: &items, replaces: None };
+        let declaration = Declaration {
+            name: &self.name,
+            kind: self.kind,
+            items: &items,
+            replaces: None,
+            is_replicated: self.is_replicated,
+            member: self.agent.declaring_member(),
+        };
 
         self.edit_items(|config| {
             // The item is written even if this member's config has it, because that config may be
@@ -357,7 +360,10 @@ const fn splitmix64_finalizer(mut hash: u64) -> u64 {
 }
 
 /// Returns the distinct texts of items, if they and the system's name are valid.
-fn item_names<T: Item>(system: &str, items: impl IntoIterator<Item = T>) -> Result<Vec<String>, Error> {
+pub(crate) fn item_names<T: Item>(
+    system: &str,
+    items: impl IntoIterator<Item = T>,
+) -> Result<Vec<String>, Error> {
     let mut names: Vec<_> = items.into_iter().take(MAX_ITEMS + 1).map(|item| item.to_string()).collect();
     if names.len() > MAX_ITEMS {
         return Err(Error::invalid(format!("{system} has more than {MAX_ITEMS} items")));

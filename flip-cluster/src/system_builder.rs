@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flip_core::internal::DeclarationKind;
+use flip_core::internal::{Declaration, DeclarationKind};
 use tokio::sync::Semaphore;
 
 use crate::agent::{AgentRef, Handler, HandlerLimits};
@@ -15,14 +15,15 @@ use crate::cluster::Cluster;
 use crate::error::{BoxError, Error, ReturnedError};
 use crate::lease::Lease;
 use crate::router::{OpenItems, Router};
-use crate::system::{Item, MAX_ITEMS, Shard, System};
+use crate::system::{Item, MAX_ITEMS, Shard, System, item_names};
 
 /// The limit of [`SystemBuilder::grace`] and [`SystemBuilder::warm_up`].
 const MAX_HANDLER_LIMIT: Duration = Duration::from_secs(24 * 60 * 60);
 /// The warm-up of [`SystemBuilder::serve`], unless the program sets one.
 const DEFAULT_LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The settings of a system, from [`Cluster::system`]. Without [`shards`](Self::shards) or
+/// The settings of a system, from [`Cluster::system`]. If a config file or an operator has defined the
+/// system, it has the items of that definition. Otherwise, without [`shards`](Self::shards) or
 /// [`items`](Self::items), it is a [singleton](Cluster::singleton).
 ///
 /// The times apply to this process alone, so a rolling update can change them.
@@ -30,16 +31,18 @@ const DEFAULT_LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct SystemBuilder<T> {
     agent: AgentRef,
     name: String,
-    kind: DeclarationKind,
+    /// None until the program names the items.
+    kind: Option<DeclarationKind>,
     items: Vec<T>,
+    is_replicated: bool,
     limits: HandlerLimits,
     max_loads: Option<usize>,
     replaces: Option<String>,
 }
 
 impl Cluster {
-    /// Begins the settings of a system, for handlers that can fail, need time to start or stop, or
-    /// for a process that only routes.
+    /// Begins the settings of a system: for one of the config file, for handlers that can fail or
+    /// need time to start or stop, or for a process that only routes.
     ///
     /// ```no_run
     /// # use std::time::Duration;
@@ -63,7 +66,8 @@ impl Cluster {
         SystemBuilder {
             agent: self.0.clone(),
             name: name.to_owned(),
-            kind: DeclarationKind::Singleton,
+            kind: None,
+            is_replicated: false,
             items: vec![name.to_owned()],
             limits: HandlerLimits::default(),
             max_loads: None,
@@ -83,15 +87,28 @@ impl SystemBuilder<String> {
         self.with_items(DeclarationKind::Spread, items)
     }
 
+    pub(crate) const fn singleton(mut self) -> Self {
+        self.kind = Some(DeclarationKind::Singleton);
+        self
+    }
+
     fn with_items<T>(self, kind: DeclarationKind, items: impl IntoIterator<Item = T>) -> SystemBuilder<T> {
         // One more than the limit is enough to report it.
         let items = items.into_iter().take(MAX_ITEMS + 1).collect();
-        let Self { agent, name, limits, max_loads, replaces, .. } = self;
-        SystemBuilder { agent, name, kind, items, limits, max_loads, replaces }
+        let Self { agent, name, is_replicated, limits, max_loads, replaces, .. } = self;
+        SystemBuilder { agent, name, kind: Some(kind), items, is_replicated, limits, max_loads, replaces }
     }
 }
 
 impl<T: Item> SystemBuilder<T> {
+    /// Runs each item on all members of the system, as `"type": "replicate"` does in a config file.
+    /// Such an item stays during a partition, and its [token](Lease::token) is 0. So that no handler
+    /// fences with that token by mistake, a handler for a replicated system of the file needs this too.
+    pub const fn replicated(mut self) -> Self {
+        self.is_replicated = true;
+        self
+    }
+
     /// Sets how long a handler may take to return once its lease is [revoked](Lease::revoked). The
     /// default is 10 s. Then it is dropped, which is logged as an error and fails
     /// [`Cluster::leave`].
@@ -150,7 +167,8 @@ impl<T: Item> SystemBuilder<T> {
     ///
     /// # Errors
     /// As [`Cluster::shards`] and [`Cluster::spread`], if a time is longer than a day, and if this
-    /// process runs another [version](Self::replaces) of the system.
+    /// process runs another [version](Self::replaces) of the system. Also if the config file gives
+    /// the system another handler than `native`, or another `type`.
     pub async fn run<F, E>(
         mut self,
         handler: impl Fn(Lease<T>) -> F + Send + Sync + 'static,
@@ -163,10 +181,13 @@ impl<T: Item> SystemBuilder<T> {
         self.declare(Some(erase_types(handler))).await
     }
 
-    /// Like [`run`](Self::run), for items that have a state in memory, to which the [`Router`]
-    /// leads each request. `load` makes that state, within the [`warm_up`](Self::warm_up), which is
-    /// a minute by default and counts from the start of the load. Loads wait for each other while
-    /// the process is short of processor time, or above [`max_loads`](Self::max_loads).
+    /// Like [`run`](Self::run), with the two hooks of an item: `load` is its `alive`, and `save` its
+    /// `down`. The [`Router`] leads each request to the item's state in memory.
+    ///
+    /// `load` makes that state, within the [`warm_up`](Self::warm_up). That counts from the start of
+    /// the load, and is by default the system's `timeout` in the config file, or a minute.
+    /// Loads wait for each other while the process is short of processor time, or above
+    /// [`max_loads`](Self::max_loads).
     ///
     /// When the item has to move, `save` gets the state after the last request has dropped it. If
     /// the lease is [lost](Lease::has_time_to_finish), the state is only dropped.
@@ -185,6 +206,7 @@ impl<T: Item> SystemBuilder<T> {
         Save: Future<Output = Result<(), E>> + Send + 'static,
         E: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
+        self.limits.has_default_warm_up = self.limits.warm_up.is_none();
         self.limits.warm_up.get_or_insert(DEFAULT_LOAD_TIMEOUT);
         self.limits.queues_loads = true;
         let slots = Semaphore::new(self.max_loads.unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS));
@@ -234,7 +256,8 @@ impl<T: Item> SystemBuilder<T> {
 
     /// Lets this member know the owners, and [forward](System::forward) requests to them, without
     /// getting any item, as a gateway needs. It adds nothing to the cluster, so the items have no
-    /// owners until another member [runs](Self::run) the system.
+    /// owners until another member [runs](Self::run) the system. It also tells who holds the
+    /// addresses of a config file, or the items of a script.
     ///
     /// # Errors
     /// If the name or an item is not valid, this process has used the name already, or the cluster
@@ -244,7 +267,7 @@ impl<T: Item> SystemBuilder<T> {
     }
 
     async fn declare(self, handler: Option<Handler>) -> Result<System<T>, Error> {
-        let Self { agent, name, kind, items, limits, max_loads, replaces } = self;
+        let Self { agent, name, mut kind, mut items, is_replicated, limits, max_loads, replaces } = self;
         if max_loads == Some(0) {
             return Err(Error::invalid(format!("`max_loads` of {name} has to be 1 or more")));
         }
@@ -256,7 +279,7 @@ impl<T: Item> SystemBuilder<T> {
                 "{name} cannot replace itself; give the new version a new name"
             )));
         }
-        if kind == DeclarationKind::Shards && items.is_empty() {
+        if kind == Some(DeclarationKind::Shards) && items.is_empty() {
             return Err(Error::invalid(format!("{name} needs at least one shard")));
         }
 
@@ -266,7 +289,22 @@ impl<T: Item> SystemBuilder<T> {
             }
         }
 
-        System::declare(&agent, &name, kind, items, handler, limits, replaces.as_deref()).await
+        // The items of an operator's system are in the config, and may come and go.
+        let member = agent.declaring_member();
+        if kind.is_none() && member.operator_system(&name, &*agent.config().await?).is_some() {
+            kind = Some(DeclarationKind::Spread);
+            items.clear();
+        }
+
+        let declaration = Declaration {
+            name: &name,
+            kind: kind.unwrap_or(DeclarationKind::Singleton),
+            items: &item_names(&name, items)?,
+            replaces: replaces.as_deref(),
+            is_replicated,
+            member,
+        };
+        System::declare(&agent, &declaration, handler, limits).await
     }
 }
 

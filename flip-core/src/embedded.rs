@@ -12,7 +12,9 @@ mod turns;
 
 use std::collections::BTreeSet;
 
-pub use self::declaration::{Declaration, DeclarationConflict, DeclarationKind, EditScope};
+pub use self::declaration::{
+    Declaration, DeclarationConflict, DeclarationKind, DeclaringMember, EditScope, handler_conflict,
+};
 pub use self::member::{MemberOptions, MemberSettings, MemberTiming};
 pub use self::turns::ItemTurn;
 use crate::base::id::ItemId;

@@ -129,6 +129,8 @@ pub enum Input<'a> {
     Probing { item: ItemRef },
     /// A command of an item has failed right after its start, or a program's handler has failed.
     CommandFailed { item: ItemId, why: String },
+    /// A program's task for an item has failed, and starts again by itself.
+    TaskFailed { item: ItemId, why: String },
     /// A program's handler wants another member to have its item.
     Resigned { item: ItemId },
     /// The item's interface has no ARP (`on` is then its name), or has ARP again.

@@ -16,8 +16,8 @@ pub use crate::config::secrets::secrets_in_arguments;
 pub use crate::config::services::{PASSIVE_KEYS, ResourceKind};
 pub use crate::config::trust::TrustedPrograms;
 pub use crate::embedded::{
-    Declaration, DeclarationConflict, DeclarationKind, EditScope, ItemTurn, MemberOptions, MemberSettings,
-    MemberTiming, is_shard_of, item_names, item_owner,
+    Declaration, DeclarationConflict, DeclarationKind, DeclaringMember, EditScope, ItemTurn, MemberOptions,
+    MemberSettings, MemberTiming, handler_conflict, is_shard_of, item_names, item_owner,
 };
 pub use crate::interface::{
     Alert, ChangeMode, ChangeOptions, CommandFailure, Effect, FailureKind, HostFindings, HostInspection,

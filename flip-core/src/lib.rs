@@ -76,15 +76,15 @@
 //! # Modules
 //!
 //! - [`Node`] takes an [`Input`] and returns [`Output`]s; [`Time`] is the caller's clock.
-//! - [`config`] reads the config, and [`catalog`] has the edits of a running cluster.
-//! - [`event`] and [`record`] say what happened; [`status`], [`why`], [`plan`] and [`hint`] say how
-//!   things are, and why.
+//! - [`config`] reads the config.
+//! - [`event`] and [`record`] say what happened; [`status`] and [`hint`] say how things are.
 //!
 //! Other public paths are hidden from this documentation. They serve flip's own crates.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
 mod base;
+#[doc(hidden)]
 pub mod catalog;
 pub mod config;
 /// The terms of flip.
@@ -97,9 +97,11 @@ mod embedded;
 mod interface;
 #[doc(hidden)]
 pub mod internal;
+#[doc(hidden)]
 pub mod io;
 #[doc(hidden)]
 mod lifecycle;
+#[doc(hidden)]
 pub mod node;
 #[doc(hidden)]
 pub mod placement;
@@ -114,13 +116,22 @@ pub mod wire;
 #[cfg(test)]
 mod testing;
 
+pub use base::event;
 pub use base::time::Time;
-pub use base::{event, id, time};
+#[doc(hidden)]
+pub use base::{id, time};
+#[doc(inline)]
 pub use interface::{Input, Output};
+#[doc(hidden)]
 pub use io::{
-    AddressResponder, Change, CheckFault, Command, DrainingConnections, HookAction, HookCall, Lifetime,
-    Neighbour, PostCall, RefreshCall,
+    AddressResponder, Change, CheckFault, Command, DrainingConnections, Neighbour, PostCall, RefreshCall,
 };
+#[doc(inline)]
+pub use io::{HookAction, HookCall, Lifetime};
+#[doc(inline)]
 pub use node::{Node, Start};
+#[doc(hidden)]
 pub use placement::plan;
-pub use report::{hint, record, status, why};
+#[doc(hidden)]
+pub use report::why;
+pub use report::{hint, record, status};

@@ -15,7 +15,7 @@ pub(crate) mod handler;
 mod receive;
 mod shutdown;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -47,8 +47,6 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 pub enum Exit {
     /// The node has released its items, and sent its leave message.
     Left,
-    /// No longer returned: a node that `forget_after` has removed joins again by itself.
-    Forgotten,
     /// The application has called [`Driver::abort`].
     Aborted,
     /// The node was asked to leave, and could not release all items in time.
@@ -67,7 +65,7 @@ enum Completion {
 
 /// A node with its sockets and its clock.
 pub struct Driver {
-    /// The state machine. Give it inputs only by [`Driver::deliver`].
+    /// The state machine. Give it inputs only through the driver.
     pub node: Node,
     /// Its ports.
     pub sockets: Box<dyn Sockets>,
@@ -86,6 +84,8 @@ pub struct Driver {
     completions: mpsc::UnboundedReceiver<Completion>,
     /// The results of effects that the node has not been given yet.
     immediate_results: Vec<Input<'static>>,
+    /// The batches of inputs that the node gets next, from [`Driver::enqueue`].
+    queued: VecDeque<Vec<Input<'static>>>,
     /// The callers that wait for the response to a command.
     pending_commands: HashMap<u64, Box<dyn Requester>>,
     /// The last id of a command or a connection.
@@ -102,7 +102,6 @@ pub struct Driver {
 impl Driver {
     /// Creates the driver of a node, with its state dir if it has one. Must be called within the
     /// tokio runtime of the sockets.
-    #[doc(hidden)]
     pub fn with_store(
         node: Node,
         store: Option<StateStore>,
@@ -125,6 +124,7 @@ impl Driver {
             completion_sender,
             completions,
             immediate_results: Vec::new(),
+            queued: VecDeque::new(),
             pending_commands: HashMap::new(),
             last_id: 0,
             is_voter_state_unsaved: false,
@@ -142,7 +142,6 @@ impl Driver {
     ///
     /// # Errors
     /// When the kernel does not let the loop wait.
-    #[doc(hidden)]
     pub async fn drive(&mut self, app: &mut impl EffectHandler) -> io::Result<Exit> {
         // Dropping the set ends the task.
         let mut tcp_server = JoinSet::new();
@@ -163,6 +162,7 @@ impl Driver {
             self.handle_due_timers(app);
             if let Some(wakeup) = wakeup.take() {
                 app.handle_wakeup(self, wakeup);
+                self.deliver_queued(app);
             }
             // An abort is like a crash, so not even the rest of this turn runs.
             if self.exit == Some(Exit::Aborted) {
@@ -221,24 +221,41 @@ impl Driver {
         }
     }
 
-    /// Passes one input to the node, and carries out all resulting outputs.
-    #[doc(hidden)]
+    /// Passes one input to the node, after those that are queued, and carries out all resulting
+    /// outputs.
     pub fn deliver(&mut self, app: &mut impl EffectHandler, input: Input<'_>) {
+        self.deliver_queued(app);
         self.report_suspend(app);
         self.node.handle(input, self.env.now());
         self.finish_input(app);
     }
 
     /// Like [`Self::deliver`], for inputs that have arrived together.
-    #[doc(hidden)]
-    pub fn deliver_batch(&mut self, app: &mut impl EffectHandler, inputs: Vec<Input<'_>>) {
-        self.report_suspend(app);
-        self.node.handle_batch(inputs, self.env.now());
-        self.finish_input(app);
+    pub fn deliver_batch(&mut self, app: &mut impl EffectHandler, inputs: Vec<Input<'static>>) {
+        self.enqueue(inputs);
+        self.deliver_queued(app);
+    }
+
+    /// Queues inputs that have arrived together. The node gets them when the running method of the
+    /// `EffectHandler` has returned. A handler that gives inputs only in this way can be a part of
+    /// another one, which gets the outputs.
+    pub fn enqueue(&mut self, inputs: impl IntoIterator<Item = Input<'static>>) {
+        let batch = Vec::from_iter(inputs);
+        if !batch.is_empty() {
+            self.queued.push_back(batch);
+        }
+    }
+
+    /// Passes the queued inputs to the node now.
+    pub fn deliver_queued(&mut self, app: &mut impl EffectHandler) {
+        while let Some(batch) = self.queued.pop_front() {
+            self.report_suspend(app);
+            self.node.handle_batch(batch, self.env.now());
+            self.finish_input(app);
+        }
     }
 
     /// Tells the node the present state of something around it. That causes no output.
-    #[doc(hidden)]
     pub fn report(&mut self, state: HostState<'_>) {
         self.node.handle(Input::Host(state), self.env.now());
     }
@@ -249,7 +266,6 @@ impl Driver {
     }
 
     /// Returns the state dir, if the node has one.
-    #[doc(hidden)]
     #[must_use]
     pub fn store(&self) -> Option<&StateStore> {
         self.store.as_ref()
@@ -268,7 +284,11 @@ impl Driver {
     fn end_turn(&mut self, app: &mut impl EffectHandler) -> Option<Time> {
         self.publish_filter();
         let write_retry = self.end_turn_of_store();
-        let app_deadline = app.end_turn(self);
+        let mut app_deadline = app.end_turn(self);
+        while !self.queued.is_empty() {
+            self.deliver_queued(app);
+            app_deadline = app.end_turn(self);
+        }
 
         let deadlines = [write_retry, app_deadline, self.node.poll_timeout(), self.shutdown_deadline(app)];
         deadlines.into_iter().flatten().min()

@@ -9,16 +9,25 @@
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
 
+#[doc(hidden)]
 pub mod clock;
+#[doc(hidden)]
 pub mod driver;
+#[doc(hidden)]
 pub mod environment;
 #[doc(hidden)]
 pub mod internal;
+#[doc(hidden)]
 pub mod join;
 mod lifecycle;
+#[doc(hidden)]
 pub mod log;
+#[doc(hidden)]
 pub mod net;
+#[doc(hidden)]
 pub mod os;
+mod program;
+#[doc(hidden)]
 pub mod state;
 #[doc(hidden)]
 pub mod text_file;

@@ -92,6 +92,18 @@ impl StartingServer {
         &self.server
     }
 
+    /// Starts from this catalog, and stores it, unless the state dir has one.
+    ///
+    /// # Errors
+    /// If it cannot be stored.
+    pub fn fill_catalog(&mut self, catalog: &Catalog) -> io::Result<()> {
+        if self.server.stored.catalog.is_none() {
+            self.dir.iter().try_for_each(|dir| dir.store_catalog(catalog))?;
+            self.server.stored.catalog = Some(catalog.clone());
+        }
+        Ok(())
+    }
+
     /// Lets the server enter only a cluster that exists.
     pub const fn forbid_new_cluster(&mut self) {
         self.server.may_begin = false;

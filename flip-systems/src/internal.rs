@@ -1,5 +1,8 @@
 //! The interface for flip's own crates. **Nothing here is stable:** it may change in any release.
 
+pub use crate::flip::constructors::{ProgramFile, log_warnings};
+pub use crate::flip::event_loop::{EventLoop, Wakeup};
+pub use crate::flip::lifecycle::StateLocation;
 pub use crate::flip::systems::Systems;
 pub use crate::linux::mark::{HostMark, MAX_MARKS};
 pub use crate::linux::sys::return_memory;

@@ -2,112 +2,88 @@
 //! server holds an item, and this crate brings the item up and takes it down.
 //! The [glossary](flip_core::glossary) explains the terms.
 //!
-//! # flip in your own program
+//! # The level below flip-cluster
 //!
-//! **For members, a leader or shards, use the crate `flip-cluster`.** This crate is for programs
-//! that also want the daemon's config file, addresses, scripts or checks.
+//! **To embed flip in your program, use the crate `flip-cluster`.** Its `Cluster::from_file` has the
+//! daemon's config file, addresses, scripts and checks, and its handlers are plain `async fn`s. This
+//! crate is for a new kind of resource, which outlives the process as an address does: a mount, a
+//! route, an entry in a load balancer.
 //!
-//! You have something whose pieces should each be on one server at a time: shards, jobs, a leader's
-//! duties. Implement how a piece is started and stopped ([`System`]), give it a name that the
-//! config can use, and run a node in each of your processes. The nodes find out which of them are
-//! alive, and call your code.
+//! Implement how such an item is started, stopped and found ([`System`]), give that a name that the
+//! config can use, and run a node in each of your processes:
 //!
 //! ```
-//! use std::collections::BTreeSet;
 //! use std::future::ready;
-//! use std::sync::{Arc, Mutex};
+//! use std::path::PathBuf;
 //!
-//! use flip_core::config::{ConfigOverrides, ConfigSource};
-//! use flip_core::event::{Event, ItemState};
 //! use flip_systems::system::{Context, HookFuture, ObserveFuture};
-//! use flip_systems::{Flip, Registry, System};
+//! use flip_systems::{Flip, ItemState, Registry, System};
 //!
-//! /// Items are positions in the config's list: `assigned.system.items[item].name`.
-//! struct Shards(Arc<Mutex<BTreeSet<usize>>>);
+//! /// A file for each item, by the position of the item.
+//! struct Markers(Vec<PathBuf>);
 //!
-//! impl System for Shards {
+//! impl System for Markers {
 //!     fn alive(&self, item: usize, _: &Context) -> HookFuture {
-//!         let here = Arc::clone(&self.0);
-//!         Box::pin(async move {
-//!             here.lock().unwrap().insert(item);
-//!             Ok(())
-//!         })
+//!         Box::pin(ready(std::fs::write(&self.0[item], "").map_err(|error| error.to_string())))
 //!     }
 //!     fn down(&self, item: usize, _: &Context) -> HookFuture {
-//!         let here = Arc::clone(&self.0);
-//!         Box::pin(async move {
-//!             here.lock().unwrap().remove(&item);
-//!             Ok(())
-//!         })
+//!         let path = &self.0[item];
+//!         let removed = if path.exists() { std::fs::remove_file(path) } else { Ok(()) };
+//!         Box::pin(ready(removed.map_err(|error| error.to_string())))
 //!     }
 //!     fn observe(&self) -> ObserveFuture {
-//!         let here = self.0.lock().unwrap().iter().copied().collect();
-//!         Box::pin(ready(Ok(here)))
+//!         Box::pin(ready(Ok((0..self.0.len()).filter(|item| self.0[*item].exists()).collect())))
 //!     }
 //! }
 //!
-//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-//! # runtime.block_on(async {
-//! let here = Arc::new(Mutex::new(BTreeSet::new()));
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let scratch = tempfile::tempdir()?;
+//! # let (folder, state_dir) = (scratch.path().to_owned(), scratch.path().join("state"));
 //! let mut registry = Registry::default();
-//! let shared = Arc::clone(&here);
-//! registry.register_with("shard_up", "shard_down", move |_assigned| Shards(Arc::clone(&shared)));
+//! registry.register_with("marker_up", "marker_down", move |assigned| {
+//!     Markers(assigned.system.items.iter().map(|item| folder.join(&item.name)).collect())
+//! });
 //!
-//! # let port = flip_lab::local::free_port().to_string();
 //! // A cluster of one; with more servers, each runs this with its own id.
-//! let text = r#"{
-//!     "servers": {"a": {"ip": "127.0.0.1", "port": 2200, "systems": ["shard"]}},
-//!     "cluster": {"system": {"shard": {"data": ["north", "south"]}}},
+//! let config = r#"{
+//!     "servers": {"a": {"ip": "127.0.0.1", "port": 2200, "systems": ["marker"]}},
+//!     "cluster": {"system": {"marker": {"data": ["north"], "isolated": "keep"}}},
 //! }"#;
-//! # let text = &text.replace("2200", &port);
-//! let overrides = ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() };
-//! let source = ConfigSource { file: "cluster.json", text };
-//! let (builder, _warnings) = Flip::from_text(&source, &overrides, registry)?;
-//! let flip = builder.editable()?.start().await?;
-//!
-//! let node = flip.handle();
-//! let mut events = node.events();
-//! let run = tokio::spawn(flip.run());
-//! for _ in 0..2 {
-//!     while !matches!(events.recv().await?.event, Event::Item { to: ItemState::Active, .. }) {}
-//! }
-//! assert_eq!(*here.lock().unwrap(), BTreeSet::from([0, 1]));
-//! let status = node.status().await.expect("it runs");
-//! assert_eq!(status.items[0].wanted, ["a"]);
+//! # let config = &config.replace("2200", &flip_lab::local::free_port().to_string());
+//! let builder = Flip::node("a", config, registry)?.state_dir(state_dir);
+//! let mut events = builder.handle().events();
+//! let node = builder.spawn().await?;
 //!
 //! // Items can come and go while it runs, and events have their names.
-//! node.add_item("shard", "west").await?;
+//! node.add_item("marker", "west").await?;
 //! loop {
 //!     let event = events.recv().await?.record();
 //!     if event.to == Some(ItemState::Active) && event.item.as_deref() == Some("west") { break }
 //! }
+//! # assert!(scratch.path().join("west").exists());
 //!
 //! // The node hands over its items, releases them, and tells the others that it has left.
 //! node.leave();
-//! run.await??;
-//! assert!(here.lock().unwrap().is_empty());
-//! # Ok(()) })
-//! # }
+//! node.ended().await;
+//! # assert!(!scratch.path().join("west").exists());
+//! # Ok(()) }
 //! ```
-//!
-//! [`flip`] describes what a program can add. If a piece is simply a future that runs,
-//! [`Registry::register_tasks`] is enough, without a [`System`]: `examples/embed.rs` shows it, and
-//! loses one of its three nodes. The daemon is such a program too.
 //!
 //! # Contents
 //!
-//! - [`Flip`] drives a node; [`Handle`] queries, controls and stops it.
+//! - [`Flip`] runs a node; [`flip::Builder`] has its settings; [`Handle`] queries, controls and stops it.
 //! - [`Registry`] has the systems that a config may name; [`System`] is the trait of one.
-//! - [`system::tasks`] runs futures as items; [`system::bus`] carries messages between servers.
-//! - [`flip::files`] reads a config together with the files next to it.
-//! - [`lua`] runs scripts as hooks, each call in an isolated state, on separate threads.
+//!   [`Registry::register_tasks`] runs a future for each item instead.
+//! - [`config`] and [`status`] have the types of flip-core that these name, so that a program needs
+//!   no second crate.
 //!
-//! Other public paths are hidden from this documentation. They serve the daemon.
+//! Other public paths are hidden from this documentation. They serve flip's own crates.
 //!
 //! # Features
 //!
-//! All are on by default. A config that needs a missing one is refused.
+//! All are on by default. A server that takes part in a system which needs a missing one does not
+//! start.
 //!
 //! | feature | brings |
 //! | --- | --- |
@@ -115,8 +91,7 @@
 //! | `lua` | scripts as hooks, and `ip`; needs a C++ compiler |
 //! | `checks` | health checks by HTTP, PostgreSQL and pgbouncer |
 //!
-//! Everything runs on the caller's tokio runtime, and nothing blocks for longer than a system call
-//! takes. Linux only.
+//! It needs tokio and Linux.
 #![deny(unsafe_code)]
 #![cfg_attr(
     not(all(feature = "lua", feature = "checks")),
@@ -134,6 +109,7 @@ pub mod internal;
 pub mod ip;
 mod linux;
 #[cfg(feature = "lua")]
+#[doc(hidden)]
 pub mod lua;
 #[cfg(not(feature = "lua"))]
 #[path = "lua/absent.rs"]
@@ -148,3 +124,21 @@ mod watchdog;
 pub use flip::registry::Registry;
 pub use flip::{Flip, Handle, NodeEvent};
 pub use system::System;
+
+#[doc(inline)]
+pub use flip_core::event::{Event, ItemState, Reason};
+#[doc(inline)]
+pub use flip_core::record::Record;
+#[doc(inline)]
+pub use flip_core::status::{self, Status};
+
+/// A config as a node has it, and its loader.
+pub mod config {
+    #[doc(inline)]
+    pub use flip_core::catalog::{Catalog, LocalSettings};
+    #[doc(inline)]
+    pub use flip_core::config::{
+        Config, ConfigOverrides, ConfigProblem, ConfigSource, Item, ItemList, LoadedConfig, Server, Severity,
+        System, load,
+    };
+}

@@ -126,6 +126,10 @@ impl Program for DaemonHooks {
         self.recorder.handle_request(request);
     }
 
+    fn is_daemon(&self) -> bool {
+        true
+    }
+
     fn config_applied(&mut self) {
         self.state.config_changed = true;
         // A hook of the new config may begin before this turn ends.

@@ -7,21 +7,16 @@
 
 use std::io::Write;
 use std::net::SocketAddr;
-use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{anyhow, bail};
 use flip_core::catalog::{self, Catalog};
-use flip_core::config::{BIND, ConfigProblem, Severity};
 use flip_core::internal::host::nat_hint;
-use flip_core::internal::{JoinError, ServerFile, WaitReason, secrets_in_arguments};
+use flip_core::internal::{JoinError, ServerFile, WaitReason};
 use flip_runtime::environment::{Host, HostSockets, Sockets};
 use flip_runtime::internal::{EnterError, LifecycleHost, StartingServer};
-use flip_runtime::net::stream::listen_freebind;
-use flip_runtime::net::udp::UdpPort;
 use flip_runtime::state::StateDir;
-use flip_systems::flip::files::ConfigBundle;
+use flip_systems::flip::files::{ConfigBundle, NewClusterFault, bind_while_waiting, is_local};
 use flip_systems::internal::host;
-use flip_systems::internal::udp::is_local_address;
 
 use super::startup_wait::{self, WaitOutcome, WaitReporter};
 use super::{EXIT_INVALID_CONFIG, privileges};
@@ -29,15 +24,6 @@ use crate::cli::DaemonArgs;
 use crate::paths::DaemonPaths;
 use crate::shared::journal::{self, SyslogPriority};
 use crate::shared::outcome::Failure;
-
-/// How long a server that must not begin a cluster looks for one, for each other server.
-const MEMBER_TIMEOUT: Duration = Duration::from_millis(1500);
-const MAX_ASKED_MEMBERS: usize = 10;
-
-/// Returns whether this host has an address.
-pub fn is_local(addr: SocketAddr) -> bool {
-    is_local_address(addr.ip())
-}
 
 /// Locks the state dir, joins the cluster or waits for an address if necessary, and completes
 /// `bundle` with the cluster's config. Returns `None` if a signal stopped the wait.
@@ -61,22 +47,17 @@ pub fn enter_cluster(
     bundle.config.clone_from(&server.server().file.config);
     bundle.local.clone_from(&server.server().file.local);
 
-    // A server that has lost its state dir cannot tell whether its cluster runs. So it asks the
-    // others before it refuses.
-    let would_begin = server.server().stored.catalog.is_none()
-        && (!server.server().needs_catalog() || bundle.local.bootstrap().is_some());
-    if would_begin && let Some(fault) = fault_of_new_cluster(bundle) {
+    if let Some(NewClusterFault { why, search_timeout }) =
+        NewClusterFault::of(server.server(), !bundle.files.is_converted())
+    {
         server.forbid_new_cluster();
-        let others = bundle.config.servers.len() - 1 + bundle.members.len();
-        let timeout = MEMBER_TIMEOUT * others.min(MAX_ASKED_MEMBERS) as u32;
-
         let refusal = || Failure {
             code: EXIT_INVALID_CONFIG,
-            error: anyhow!("cannot begin a new cluster with {}: {fault}", bundle.files.file()),
+            error: anyhow!("cannot begin a new cluster with {}: {why}", bundle.files.file()),
         };
         let result = startup_wait::serve_while_waiting(&bundle.config, &paths.socket, async |_| {
             let mut host = DaemonHost { bundle, reporter: None, sockets: None };
-            server.enter(&Host::default(), &mut host, Some(timeout)).await
+            server.enter(&Host::default(), &mut host, Some(search_timeout)).await
         })?;
         let Some(result) = result else { return Ok(None) };
         result.map_err(|_| refusal())?;
@@ -98,16 +79,9 @@ pub fn enter_cluster(
         if is_joining {
             print_voter_status(catalog, bundle);
         }
-        adopt_cluster_config(bundle, catalog)?;
+        bundle.adopt_cluster_config(catalog).map_err(|why| anyhow!(why))?;
     }
     Ok(Some(server))
-}
-
-/// Returns the fault that only a cluster may have which has it already.
-fn fault_of_new_cluster(bundle: &ConfigBundle) -> Option<String> {
-    // The file of vippy need not have a secret.
-    let missing_key = bundle.config.missing_key_fault().filter(|_| !bundle.files.is_converted());
-    missing_key.or_else(|| secrets_in_arguments(&bundle.config).pop_first())
 }
 
 /// Returns the config file with the effects of `--join`, which replaces its seeds, and of
@@ -118,20 +92,16 @@ fn server_file(bundle: &ConfigBundle, args: &DaemonArgs) -> anyhow::Result<Serve
         bail!("--join requires a config with `bind` and without `servers`, but {file} has `servers`");
     }
 
-    let mut entry = bundle.joining.clone();
+    let mut file = bundle.server_file();
     if args.empty
-        && let Some(entry) = &mut entry
+        && let Some(entry) = &mut file.entry
     {
         entry.remove("systems");
     }
-    let seeds = if args.join.is_empty() { bundle.members.clone() } else { args.join.clone() };
-    Ok(ServerFile {
-        config: bundle.config.clone(),
-        layer: bundle.file.clone(),
-        local: bundle.local.clone(),
-        entry,
-        seeds,
-    })
+    if !args.join.is_empty() {
+        file.seeds.clone_from(&args.join);
+    }
+    Ok(file)
 }
 
 /// Joins the cluster, or waits until this host has the address of the server.
@@ -177,10 +147,7 @@ impl LifecycleHost for DaemonHost<'_> {
 
     fn sockets(&mut self) -> Result<&mut dyn Sockets, String> {
         let addr = self.bundle.config.my().addr;
-        let sockets = match self.sockets.take() {
-            Some(sockets) => sockets,
-            None => bind(addr).map_err(|why| format!("cannot listen on {addr}: {why}"))?,
-        };
+        let sockets = self.sockets.take().map_or_else(|| bind_while_waiting(addr), Ok)?;
         Ok(self.sockets.insert(sockets))
     }
 
@@ -197,13 +164,6 @@ impl LifecycleHost for DaemonHost<'_> {
         };
         reporter.report(&format!("{reason}: {remedy}"));
     }
-}
-
-/// Binds both ports, even if the host does not have the address yet.
-fn bind(addr: SocketAddr) -> std::io::Result<HostSockets> {
-    let listener = listen_freebind(addr)?;
-    let port = UdpPort::bind_freebind(addr).map_err(|error| error.source)?;
-    HostSockets::new(port, listener)
 }
 
 /// Prints whether the server that has just joined votes.
@@ -224,31 +184,4 @@ fn print_voter_status(catalog: &Catalog, bundle: &ConfigBundle) {
         format!("server {id} has joined as a non-voter (voters: {}); {promote}", voters.join(", "))
     };
     let _ = writeln!(std::io::stderr(), "{line}");
-}
-
-/// Replaces the config and the scripts of the file by those of the cluster.
-fn adopt_cluster_config(bundle: &mut ConfigBundle, catalog: &Catalog) -> anyhow::Result<()> {
-    let scripts = bundle.files.with_catalog(catalog, &mut bundle.local);
-    bundle.scripts = scripts.map_err(|problems| anyhow!("{}", problems.join("\n")))?;
-    bundle.known = bundle.local.resolved_scripts().to_vec();
-    let startup = catalog::load_at_start(&bundle.file, &bundle.local, Some(catalog.clone()));
-    let config = startup.context("cannot use the cluster config on this server")?.config;
-
-    let in_file = bundle.config.my().addr;
-    let in_cluster = config.my().addr;
-    let id = &config.my().id;
-    // The address in the cluster's config wins over that in the file, so warn about the file.
-    if in_file != in_cluster && config.my().host.is_none() && is_local_address(in_cluster.ip()) {
-        let registered = format!("{in_cluster} is registered in the cluster for {id}");
-        let message =
-            format!("this file specifies the address {in_file}, but {registered}; using {in_cluster}");
-        let help = format!("update this file, or run `flip server set {id} ip=... port=...`");
-        let file = bundle.files.file();
-        let source = bundle.files.source(&file);
-        let problem = ConfigProblem::at(&source, Severity::Warning, &[BIND], &message, Some(&help));
-        bundle.warnings.push(problem);
-    }
-
-    bundle.config = config;
-    Ok(())
 }

@@ -37,7 +37,6 @@ mod signals;
 mod startup_wait;
 mod stop_signals;
 mod story;
-mod trust;
 mod watchdog;
 mod watchers;
 
@@ -54,8 +53,8 @@ use flip_core::internal::TrustedPrograms;
 use flip_core::wire::ring::key_id;
 use flip_runtime::environment::Host;
 use flip_runtime::internal::{StartingServer, StateStore};
-use flip_systems::flip::files::ConfigBundle;
-use flip_systems::flip::{Error, Flip, NodeExit};
+use flip_systems::flip::files::{ConfigBundle, is_local};
+use flip_systems::flip::{Error, Flip, NodeExit, state_paths, trusted};
 use flip_systems::internal::{children, clock};
 use flip_systems::lua::{Engine, Plugins};
 use tokio::sync::watch;
@@ -64,7 +63,7 @@ use tracing_appender::non_blocking::WorkerGuard;
 use crate::cli::{ConfigArgs, DaemonArgs, LogFormat, StateArgs};
 use crate::config::{self, ConfigLoadError};
 use crate::log;
-use crate::paths::{self, DaemonPaths};
+use crate::paths::DaemonPaths;
 use crate::shared::journal::{self, SyslogPriority};
 use crate::shared::keys::to_hex;
 use crate::shared::outcome::{Failure, Outcome};
@@ -109,17 +108,17 @@ pub fn run(config_file: PathBuf, args: DaemonArgs) -> Outcome {
         return Ok(ExitCode::SUCCESS);
     };
 
-    trust::restrict(
+    trusted::restrict(
         &mut bundle.local,
         own_programs,
         server.server().stored.catalog.as_ref(),
-        &paths.server_dir,
+        Some(&paths.server_dir),
     )
     .context("cannot store which programs this server trusts")?;
     if let Some(discovery) = discovery {
         discovery.register()?;
     }
-    paths::record_config_path(&paths.server_dir, &config_args.config);
+    state_paths::record_config_path(&paths.server_dir, &config_args.config);
 
     let last_address = server.server().stored.address;
     let mut daemon = Daemon::prepare(bundle, paths, server)?;
@@ -202,7 +201,7 @@ impl Daemon {
         // The exit code tells the service manager that a restart would fail too.
         let startup = server
             .server()
-            .startup(local, &join::is_local)
+            .startup(local, &is_local)
             .map_err(|invalid| Failure { code: EXIT_INVALID_CONFIG, error: invalid.into() })?;
         let watched_items = outages::watched_item_names(previous_config.as_ref().unwrap_or(&startup.config));
 
@@ -329,7 +328,7 @@ impl Daemon {
         tokio::spawn(hooks.host_monitor.clone().watch(node.clone()));
         tokio::spawn(pool::watch(node.clone(), engine, pool_problems.clone(), paths.server_dir));
         tokio::spawn(recorder.clone().run(watched_items));
-        let flip = builder.program(hooks).start().await?;
+        let flip = builder.program(hooks).assemble().await?;
         // Install the signal handlers before the API answers, because a client may send a signal as
         // soon as it gets an answer.
         let signals = signals::handle(node.clone(), Arc::clone(&reloader))?;

@@ -27,10 +27,10 @@ use flip_core::internal::{ChangeMode, ChangeOptions, CommandFailure, FailureKind
 use flip_systems::Handle;
 use flip_systems::flip::CommandError;
 use flip_systems::flip::files::{ConfigFiles, ConfigReload};
+use flip_systems::flip::trusted;
 use flip_systems::lua::{Engine, Plugins, Scripts};
 
 use super::api::AccessControl;
-use super::trust;
 use crate::shared::keys::to_hex;
 use crate::shared::lock;
 
@@ -227,7 +227,7 @@ impl ConfigReloader {
         if mode != ChangeMode::DryRun
             && let Some((programs, dir)) = programs.zip(self.files.server_dir().map(Path::to_owned))
         {
-            let stored = off_loop(move || trust::extend(&dir, &programs)).await?;
+            let stored = off_loop(move || trusted::extend(&dir, &programs)).await?;
             stored.map_err(|error| {
                 refusal(format!("cannot store which programs this server trusts: {error}"))
             })?;

@@ -20,7 +20,7 @@ use flip_runtime::environment::Environment;
 use tokio::sync::mpsc;
 
 use super::task::HandlerTask;
-use crate::lease::{Grant, HandlerReport, SharedLeaseState};
+use crate::lease::{Grant, HandlerReport, ItemSettings, SharedLeaseState};
 
 /// The pause between two renewals is this long for each unshared lease, up to `MAX_RENEWAL_DELAY`.
 /// A delay is safe: a handler that sees an older expiry only stops earlier.
@@ -61,9 +61,11 @@ impl RunningHandlers {
         node: &Node,
         item: ItemId,
         token: u64,
+        settings: ItemSettings,
         env: Arc<dyn Environment>,
     ) -> Grant {
-        Grant::new(item, token, lease_expiry(node, item), Arc::clone(&self.shared), env)
+        let until = if token == Grant::NO_TOKEN { Grant::NEVER } else { lease_expiry(node, item) };
+        Grant::new(item, token, settings, until, Arc::clone(&self.shared), env)
     }
 
     /// Waits until a handler is ready, fails or resigns. Cancel safe.
@@ -107,6 +109,10 @@ impl RunningHandlers {
         self.next_renewal = now + (PER_LEASE_RENEWAL_DELAY * count as u32).min(MAX_RENEWAL_DELAY);
 
         for item in std::mem::take(&mut self.unshared) {
+            if !self.tasks[&item].grant().is_leased() {
+                continue;
+            }
+
             let is_shared = node.shares_deadline(item);
             self.tasks[&item].renew(lease_expiry(node, item), is_shared);
             if !is_shared {

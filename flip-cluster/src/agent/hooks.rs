@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flip_core::Input;
-use flip_core::config::Config;
+use flip_core::config::{Config, IsolationPolicy};
 use flip_core::event::{Event, ItemState, Reason};
 use flip_core::id::{ItemId, ItemRef};
 use flip_core::internal::is_shard_of;
@@ -27,7 +27,7 @@ use super::Agent;
 use super::loads::Turn;
 use super::task::HandlerTask;
 use crate::error::{Error, ErrorKind, ErrorSource, HandlerError};
-use crate::lease::{HandlerEvent, HandlerReport};
+use crate::lease::{Grant, HandlerEvent, HandlerReport};
 
 /// How many releases, and how many reports of handlers, are taken in one turn.
 const MAX_RESULTS_PER_TURN: usize = 256;
@@ -52,6 +52,8 @@ impl Agent {
     pub(super) fn run_hook(&mut self, node: &Node, config: &Config, call: &HookCall) -> HookProgress {
         let item = item_id(config, call.item);
         match call.action {
+            // Another tool has the items of a trial.
+            HookAction::Alive if config.systems[call.item.system].trial => HookProgress::Done(Ok(())),
             HookAction::Alive => {
                 // The handler may exist already: after a failure during its warm-up, it restarts by
                 // itself, and the node calls `alive` again.
@@ -69,21 +71,30 @@ impl Agent {
 
     fn start_handler(&mut self, node: &Node, config: &Config, at: ItemRef) -> Result<(), String> {
         let system = &config.systems[at.system];
-        let item = system.items[at.item].id;
-        let name = &system.items[at.item].name;
+        let entry = &system.items[at.item];
+        let (item, name) = (entry.id, &entry.name);
 
-        let declared = self.systems.get(&system.name).ok_or("this process has not declared the system")?;
+        let declared =
+            self.systems.get_mut(&system.name).ok_or("this process has not declared the system")?;
         let handler = declared.handler.clone().ok_or("this process only observes the system")?;
-        let token = node.fencing_token(item).ok_or("this process has no fencing token for it")?;
-        if let Some(conflict) = declared.shard_count_conflict(system) {
+        if let Some(conflict) = declared.conflict(system) {
             return Err(conflict);
         }
         if declared.shard_count.is_some_and(|count| !is_shard_of(name, count)) {
             return Err("it is left from a declaration with more shards".into());
         }
 
-        let mut grant = self.handlers.new_grant(node, item, token, Arc::clone(&self.env));
-        if let Some(limit) = declared.limits.warm_up {
+        let token = match entry.policy.isolated {
+            IsolationPolicy::Drop => {
+                node.fencing_token(item).ok_or("this process has no fencing token for it")?
+            }
+            IsolationPolicy::Keep | IsolationPolicy::Take => Grant::NO_TOKEN,
+        };
+        let settings = declared.settings_of(system, entry);
+        let mut grant = self.handlers.new_grant(node, item, token, settings, Arc::clone(&self.env));
+
+        let of_config = system.hooks.timeout.filter(|_| declared.limits.has_default_warm_up);
+        if let Some(limit) = of_config.or(declared.limits.warm_up) {
             grant.require_warm_up();
             self.warm_ups.insert(item, limit);
             if !declared.limits.queues_loads {
@@ -154,9 +165,9 @@ impl Agent {
         let others = std::iter::from_fn(|| self.handlers.try_next_report());
         let reports: Vec<_> = std::iter::once(first).chain(others).take(MAX_RESULTS_PER_TURN).collect();
 
-        for HandlerReport { item, token, event } in reports {
+        for HandlerReport { item, serial, event } in reports {
             // The program may have kept a lease that is over.
-            let is_current = self.handlers.get_mut(item).is_some_and(|task| task.grant().is_current(token));
+            let is_current = self.handlers.get_mut(item).is_some_and(|task| task.grant().is_current(serial));
             if !is_current {
                 continue;
             }
@@ -234,10 +245,10 @@ impl Agent {
 
         let why = format!("the handler {error}");
         // During a warm-up, the `alive` hook still waits and takes the failure. Later there is no
-        // hook, so the failure is reported like that of a command of `flip run`.
+        // hook, and the node counts the failures by themselves.
         let input = match self.warm_ups.detach_hook(item) {
             Some(hook) => hook_done(hook, Err(why)),
-            None => Input::CommandFailed { item, why },
+            None => Input::TaskFailed { item, why },
         };
         driver.deliver(self, input);
     }
@@ -245,8 +256,11 @@ impl Agent {
     /// Keeps track of the items that the node has given up because their handlers failed.
     pub(super) fn note_failing(&mut self, config: &Config, event: &Event) {
         let Event::Item { item: at, from, to, reason } = event else { return };
-        let item = item_id(config, *at);
+        if !config.systems[at.system].is_embedded() {
+            return;
+        }
 
+        let item = item_id(config, *at);
         if *from == ItemState::Failing {
             self.failing.remove(&item);
         } else if *from == ItemState::Releasing {

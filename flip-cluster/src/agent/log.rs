@@ -1,9 +1,10 @@
 //! Logs the node's events in the library's words. The daemon's texts speak of its config file and
-//! its commands, which a program does not have.
+//! its commands, which a program has only with `Cluster::from_file`.
 
 use flip_core::Node;
 use flip_core::config::Config;
 use flip_core::event::{Event, ItemState, Transport};
+use flip_core::id::ItemRef;
 use flip_core::internal::JOIN_ACTION;
 use flip_core::record::{EventLevel, Record};
 
@@ -12,16 +13,17 @@ use super::hooks::item_id;
 
 impl Agent {
     pub(super) fn log_event(&mut self, node: &Node, config: &Config, event: &Event) {
+        let is_handler = |item: &ItemRef| config.systems[item.system].is_embedded() || self.host.is_none();
         match event {
-            // `report_failure` logs the failure of a handler, with its cause. A program has no
+            // `report_failure` logs the failure of a handler, with its cause. A handler has no
             // addresses to announce.
-            Event::HookFailed { .. } | Event::Reannounced { .. } => return,
+            Event::HookFailed { item, .. } | Event::Reannounced { item } if is_handler(item) => return,
             // In a program, these come for all items of a system at once, and the cause has a line of
             // its own.
-            Event::Usable { .. } | Event::Returning { .. } => return,
+            Event::Usable { item, .. } | Event::Returning { item, .. } if is_handler(item) => return,
             // The same goes for this one, unless the item's handler has failed.
             Event::Item { item, from: ItemState::Failing, to: ItemState::Standby, .. }
-                if !self.failing.contains(&item_id(config, *item)) =>
+                if is_handler(item) && !self.failing.contains(&item_id(config, *item)) =>
             {
                 return;
             }
@@ -33,17 +35,21 @@ impl Agent {
                 tracing::info!("the handler of {}/{name} has resigned", system.name);
                 return;
             }
-            Event::Started { .. } | Event::KeysChanged { .. } if node.has_foreign_key() => tracing::warn!(
-                "this member also accepts a secret from its `state_dir`, or from `flip key`; to get rid of an \
+            Event::Started { .. } | Event::KeysChanged { .. }
+                if node.has_foreign_key() && self.host.is_none() =>
+            {
+                tracing::warn!(
+                    "this member also accepts a secret from its `state_dir`, or from `flip key`; to get rid of an \
                  old secret, rotate it with `Builder::also_accept`, or with `flip key` if that has added it"
-            ),
+                )
+            }
             _ => {}
         }
 
         // The record is only logged, so its sequence number and its wall-clock time are left at
         // zero.
         let mut record = Record::new(event, config, 0, 0);
-        if let Some((level, text)) = library_wording(event) {
+        if let Some((level, text)) = library_wording(event).filter(|_| self.file_config.get().is_none()) {
             record.level = level;
             record.text = text.into();
         }

@@ -9,12 +9,17 @@
 //! - It publishes *snapshots* of the members and the owners of items, which the program reads
 //!   without waiting (`snapshot.rs`).
 //!
+//! A member with a config file also has a *host*: the `EventLoop` of flip-systems, which gets the
+//! hooks and effects of all other systems (`file.rs`).
+//!
 //! The program *declares* a system with a handler, or only observes it. In the cluster's config,
 //! the system looks like a system of `flip run`: its items need a lease, and have no hooks of their
 //! own.
 
 mod declarations;
 mod failures;
+#[cfg_attr(not(feature = "file"), path = "without_file.rs")]
+mod file;
 mod handle;
 mod handlers;
 mod health;
@@ -36,13 +41,13 @@ mod warm_ups;
 mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use flip_core::HookCall;
 use flip_core::Input;
-use flip_core::config::Config;
+use flip_core::config::{Config, System};
 use flip_core::event::Event;
 use flip_core::id::ItemId;
 use flip_core::internal::{CommandFailure, Effect, StateWrite};
@@ -56,6 +61,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 use self::failures::RecentFailures;
+use self::file::EventLoop;
 pub(crate) use self::handle::{AgentHandle, AgentRef};
 use self::handlers::RunningHandlers;
 use self::hooks::{HookProgress, Release, UnfinishedHandlers, hook_done, item_id};
@@ -75,8 +81,14 @@ use crate::member::Membership;
 use crate::message::{BROADCAST_TOPIC, Message};
 use crate::test::{Instrumentation, PauseSwitch};
 
-/// An event that ends the wait of the event loop. Most are requests of the program, and the last
-/// four come from `Agent::wait` itself.
+/// An event that ends the wait of the event loop.
+enum Wakeup {
+    Agent(Request),
+    Host(file::Wakeup),
+}
+
+/// An event for the agent. Most are requests of the program, and the last four come from
+/// `Agent::wait` itself.
 pub(crate) enum Request {
     /// Asks for the config. The answer comes at the end of the turn, after the snapshots.
     Config(oneshot::Sender<Arc<Config>>),
@@ -130,6 +142,10 @@ struct Agent {
     /// The program's runtime, for the handlers.
     runtime: tokio::runtime::Handle,
     env: Arc<dyn Environment>,
+    /// None without a config file, and on a virtual network.
+    host: Option<Box<EventLoop>>,
+    /// The config of the member's file alone, once that is read.
+    file_config: Arc<OnceLock<Config>>,
     log: EventLogger,
     /// The config to which the node's next output refers. Outputs name servers and items by their
     /// positions in it, and the node itself may have a newer config by then.
@@ -181,6 +197,8 @@ impl Agent {
             leave,
             runtime: tokio::runtime::Handle::current(),
             env: Arc::new(Host::default()),
+            host: None,
+            file_config: Arc::default(),
             log: EventLogger::for_library(),
             config: None,
             tags: settings.tags.clone(),
@@ -219,7 +237,7 @@ impl Agent {
         for (key, value) in std::mem::take(&mut self.tags) {
             // The tags were checked before, so nobody waits for the result.
             let (reply, _) = oneshot::channel::<Result<String, CommandError>>();
-            driver.submit(self, Command::SetFact { key, value: Some(value) }, reply);
+            driver.submit(Command::SetFact { key, value: Some(value) }, reply);
         }
     }
 
@@ -257,42 +275,20 @@ impl Agent {
         Some(next)
     }
 
-    fn pass_on_broadcast(&mut self, sender_id: &str, data: &[u8]) {
-        let membership = self.membership.load();
-        let Some(sender) = membership.members.get(sender_id) else { return };
-        let Some(message) = Message::decode(sender, data) else { return };
-
-        // A stream that is full misses the message, and one that was dropped is forgotten.
-        self.message_watchers
-            .retain(|watcher| watcher.try_send(message.clone()).is_ok() || !watcher.is_closed());
-    }
-}
-
-impl EffectHandler for Agent {
-    type Wakeup = Request;
-
-    async fn wait(&mut self) -> Request {
-        tokio::select! {
-            biased;
-            changed = self.leave.changed() => match changed {
-                Ok(()) => Request::Leave,
-                Err(_) => Request::Abort,
-            },
-            Some(Ok(release)) = self.releases.join_next() => Request::Released(release),
-            Some(report) = self.handlers.next_report() => Request::Reported(report),
-            request = self.requests.recv() => request.unwrap_or(Request::Abort),
-        }
+    /// Returns the host if a system is one of those that it serves.
+    fn host_of(&mut self, system: &System) -> Option<&mut EventLoop> {
+        self.host.as_deref_mut().filter(|_| !system.is_embedded())
     }
 
-    fn handle_wakeup(&mut self, driver: &mut Driver, request: Request) {
+    fn handle_request(&mut self, driver: &mut Driver, request: Request) {
         match request {
             Request::Config(reply) => self.config_readers.push(reply),
-            Request::Command(command, reply) => driver.submit(self, command, reply),
+            Request::Command(command, reply) => driver.submit(command, reply),
             Request::ForceQuorum { vouches_for_seeds, reply } => {
                 if vouches_for_seeds {
                     driver.deliver(self, Input::VouchForSeeds);
                 }
-                driver.force_quorum(self, reply);
+                driver.force_quorum(reply);
             }
             Request::Declare { name, system, other_versions, reply } => {
                 // The caller may be gone, and has then asked to stop the system.
@@ -322,15 +318,78 @@ impl EffectHandler for Agent {
             Request::Released(release) => self.finish_releases(driver, release),
             Request::Reported(report) => self.handle_reports(driver, report),
             Request::Leave => {
-                driver.begin_leave(self);
+                match &mut self.host {
+                    Some(host) => host.begin_leave(driver),
+                    None => driver.begin_leave(),
+                }
+                driver.deliver_queued(self);
                 self.end_warm_ups(driver, None);
             }
             Request::Abort => driver.abort(),
         }
     }
 
+    fn handle_event(&mut self, node: &Node, config: &Config, event: &Event) {
+        match event {
+            // Events about this node's items need no new snapshot. The owners come from the facts,
+            // also for this member, and a change of those is noticed by its revision.
+            Event::Item { .. } | Event::Lease { held: true, .. } => {}
+            Event::Lease { item, held: false } => self.handlers.unshare(item_id(config, *item)),
+            Event::MemberUp { .. } | Event::MemberDown { .. } | Event::MemberLeft { .. } => {
+                self.snapshot.invalidate();
+            }
+            _ => self.snapshot.note_event(),
+        }
+
+        self.metrics.count_event(event);
+        self.log_event(node, config, event);
+        self.note_failing(config, event);
+    }
+
+    fn pass_on_broadcast(&mut self, sender_id: &str, data: &[u8]) {
+        let membership = self.membership.load();
+        let Some(sender) = membership.members.get(sender_id) else { return };
+        let Some(message) = Message::decode(sender, data) else { return };
+
+        // A stream that is full misses the message, and one that was dropped is forgotten.
+        self.message_watchers
+            .retain(|watcher| watcher.try_send(message.clone()).is_ok() || !watcher.is_closed());
+    }
+}
+
+impl EffectHandler for Agent {
+    type Wakeup = Wakeup;
+
+    async fn wait(&mut self) -> Wakeup {
+        let host = async { Some(self.host.as_mut()?.wait().await) };
+        let request = tokio::select! {
+            biased;
+            changed = self.leave.changed() => match changed {
+                Ok(()) => Request::Leave,
+                Err(_) => Request::Abort,
+            },
+            Some(Ok(release)) = self.releases.join_next() => Request::Released(release),
+            Some(wakeup) = host => return Wakeup::Host(wakeup),
+            Some(report) = self.handlers.next_report() => Request::Reported(report),
+            request = self.requests.recv() => request.unwrap_or(Request::Abort),
+        };
+        Wakeup::Agent(request)
+    }
+
+    fn handle_wakeup(&mut self, driver: &mut Driver, wakeup: Wakeup) {
+        match (wakeup, &mut self.host) {
+            (Wakeup::Agent(request), _) => self.handle_request(driver, request),
+            (Wakeup::Host(wakeup), Some(host)) => host.handle_wakeup(driver, wakeup),
+            (Wakeup::Host(_), None) => {}
+        }
+    }
+
     fn start_hook(&mut self, node: &Node, call: HookCall) -> Option<Input<'static>> {
         let config = self.config.clone()?;
+        if let Some(host) = self.host_of(&config.systems[call.item.system]) {
+            return host.start_hook(node, call);
+        }
+
         let HookProgress::Done(result) = self.run_hook(node, &config, &call) else { return None };
         Some(hook_done(call.id, result))
     }
@@ -338,56 +397,28 @@ impl EffectHandler for Agent {
     fn handle_effect(&mut self, node: &Node, effect: Effect) -> Option<Input<'static>> {
         let config = self.config.clone()?;
 
-        match effect {
+        match &effect {
             Effect::Config(new_config) => {
-                self.config = Some(new_config);
+                self.config = Some(Arc::clone(new_config));
                 self.systems_changed = true;
                 self.snapshot.invalidate();
             }
-            Effect::Event(event) => {
-                match event {
-                    // Events about this node's items need no new snapshot. The owners come from the
-                    // facts, also for this member, and a change of those is noticed by its
-                    // revision.
-                    Event::Item { .. } | Event::Lease { held: true, .. } => {}
-                    Event::Lease { item, held: false } => self.handlers.unshare(item_id(&config, item)),
-                    Event::MemberUp { .. } | Event::MemberDown { .. } | Event::MemberLeft { .. } => {
-                        self.snapshot.invalidate();
-                    }
-                    _ => self.snapshot.note_event(),
-                }
-                self.metrics.count_event(&event);
-                self.log_event(node, &config, &event);
-                self.note_failing(&config, &event);
-            }
-            // A program has no `post` hook and no addresses with a lifetime, so these two effects
-            // succeed at once.
-            Effect::Post(call) => return Some(hook_done(call.id, Ok(()))),
-            Effect::Refresh(call) => return Some(Input::Refreshed { id: call.id, gone: Vec::new() }),
-            Effect::Message { from, topic, data } => {
-                if topic == BROADCAST_TOPIC {
-                    self.pass_on_broadcast(&config.servers[from].id, &data);
-                }
+            Effect::Event(event) => self.handle_event(node, &config, event),
+            Effect::Message { from, topic: BROADCAST_TOPIC, data } => {
+                self.pass_on_broadcast(&config.servers[*from].id, data);
+                return None;
             }
             // The node cancels a hook when the lease runs out. An `alive` hook that waits for a
             // warm-up is ended here, so that the `down` hook can follow.
-            Effect::Cancel { hook } => {
-                let was_warming_up = self.warm_ups.cancel(hook);
-                if was_warming_up {
-                    return Some(hook_done(hook, Ok(())));
-                }
+            Effect::Cancel { hook } if self.warm_ups.cancel(*hook) => return Some(hook_done(*hook, Ok(()))),
+            // A handler has no lifetime in the kernel, and only a host runs `post` hooks.
+            Effect::Refresh(call) if self.host_of(&config.systems[call.system]).is_none() => {
+                return Some(Input::Refreshed { id: call.id, gone: Vec::new() });
             }
-            // These are for the daemon's addresses, health checks, scripts and federation.
-            Effect::Check(_)
-            | Effect::Monitor { .. }
-            | Effect::ProbeResources { .. }
-            | Effect::InspectHost { .. }
-            | Effect::StopAnnouncing { .. }
-            | Effect::Probe { .. }
-            | Effect::PingWitness { .. }
-            | Effect::Query { .. } => {}
+            Effect::Post(call) if self.host.is_none() => return Some(hook_done(call.id, Ok(()))),
+            _ => {}
         }
-        None
+        self.host.as_mut()?.handle_effect(node, effect)
     }
 
     /// Without a state dir, the state lasts as long as the process.
@@ -396,6 +427,7 @@ impl EffectHandler for Agent {
     }
 
     fn end_turn(&mut self, driver: &mut Driver) -> Option<Time> {
+        let next_of_host = self.host.as_mut().and_then(|host| host.end_turn(driver));
         let now = self.env.now();
         let next_probe = self.poll_watchdog(now);
         let next_loads = self.start_loads(now);
@@ -423,13 +455,14 @@ impl EffectHandler for Agent {
             instrumentation.on_turn_end(node);
         }
 
-        [next_probe, next_loads, next_expiry, next_renewal, next_failure, next_snapshot]
+        [next_of_host, next_probe, next_loads, next_expiry, next_renewal, next_failure, next_snapshot]
             .into_iter()
             .flatten()
             .min()
     }
 
     fn grace_period(&self) -> Duration {
-        self.systems.values().filter_map(|declared| declared.limits.grace).max().unwrap_or_default()
+        let of_handlers = self.systems.values().filter_map(|declared| declared.limits.grace);
+        of_handlers.chain(self.host.as_deref().map(EventLoop::grace_period)).max().unwrap_or_default()
     }
 }

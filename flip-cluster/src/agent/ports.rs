@@ -35,7 +35,7 @@ pub(super) async fn bind(settings: &Settings) -> Result<Endpoint, Error> {
         return Ok(standalone::endpoint());
     }
 
-    let bind = parse_address("bind", &settings.bind, DEFAULT_PORT)?;
+    let bind = parse_address("bind", settings.bind.as_deref().unwrap_or("0.0.0.0"), DEFAULT_PORT)?;
     if let Some(network) = &settings.network {
         return network.bind(bind);
     }
@@ -60,7 +60,7 @@ pub(super) async fn bind(settings: &Settings) -> Result<Endpoint, Error> {
 }
 
 /// Parses an IP address with or without a port. `setting` names it in the error.
-fn parse_address(setting: &str, text: &str, default_port: u16) -> Result<SocketAddr, Error> {
+pub(super) fn parse_address(setting: &str, text: &str, default_port: u16) -> Result<SocketAddr, Error> {
     if let Ok(addr) = text.parse() {
         return Ok(addr);
     }

@@ -2,7 +2,8 @@
 //!
 //! A member runs the same node as the daemon. So its settings are written as the text of a config
 //! file, and loaded by the daemon's parser, with the secret in the place of a key file. If there is
-//! no cluster yet, `expect` seeds bootstrap a new one.
+//! no cluster yet, `expect` seeds bootstrap a new one. `file.rs` has the other way in, by a file that
+//! an operator has written.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -17,6 +18,7 @@ use flip_core::internal::{MemberOptions, MemberSettings, MemberTiming, ServerFil
 use flip_core::wire::ring::key_id;
 
 use super::identity;
+use crate::builder::Profile;
 use crate::error::Error;
 use crate::test::Network;
 
@@ -24,13 +26,15 @@ const DEADLOCK_TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(100)..
 
 #[derive(Clone, Default)]
 pub(crate) struct Settings {
+    /// The config file of `Cluster::from_file`, which has the name and the secret.
+    pub(crate) file: Option<PathBuf>,
     pub(crate) name: String,
     pub(crate) secret: Vec<u8>,
     /// The second secret, from `Builder::also_accept`; empty if there is none.
     pub(crate) accepted_secret: Vec<u8>,
     /// True for `Cluster::local`: a cluster of this process alone, without sockets.
     pub(crate) is_standalone: bool,
-    pub(crate) bind: String,
+    pub(crate) bind: Option<String>,
     pub(crate) advertise: Option<String>,
     pub(crate) seeds: Vec<String>,
     /// True if `Builder::seeds` was given none, as by an empty environment variable.
@@ -38,10 +42,11 @@ pub(crate) struct Settings {
     pub(crate) expect: Option<usize>,
     pub(crate) id: Option<String>,
     pub(crate) tags: BTreeMap<String, String>,
-    pub(crate) timing: MemberTiming,
+    pub(crate) profile: Option<Profile>,
+    pub(crate) forget_after: Option<Duration>,
     pub(crate) recover_after: Option<Duration>,
-    /// True after `Builder::votes(false)`.
-    pub(crate) abstains: bool,
+    pub(crate) votes: Option<bool>,
+    pub(crate) priority: Option<u32>,
     pub(crate) deadlock_timeout: Option<Duration>,
     pub(crate) state_dir: Option<PathBuf>,
     /// The virtual network of a test, in place of sockets.
@@ -49,6 +54,23 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
+    /// Checks the settings that need neither an address nor a config.
+    pub(super) fn check(&self) -> Result<(), Error> {
+        if self.deadlock_timeout.is_some_and(|limit| !DEADLOCK_TIMEOUTS.contains(&limit)) {
+            return Err(Error::invalid("deadlock_timeout: expected a time from 100 ms to an hour"));
+        }
+        self.check_tags()
+    }
+
+    fn timing(&self) -> MemberTiming {
+        let (profile, lease) = self.profile.unwrap_or_default().name_and_lease();
+        MemberTiming {
+            profile,
+            lease,
+            forget_after: self.forget_after.unwrap_or(MemberTiming::DEFAULT.forget_after),
+        }
+    }
+
     pub(super) fn parse_seeds(&self) -> Result<Vec<SeedAddress>, Error> {
         self.seeds
             .iter()
@@ -68,9 +90,6 @@ impl Settings {
         if !has_names {
             self.check_fixed_seeds(seeds.len())?;
         }
-        if self.deadlock_timeout.is_some_and(|limit| !DEADLOCK_TIMEOUTS.contains(&limit)) {
-            return Err(Error::invalid("deadlock_timeout: expected a time from 100 ms to an hour"));
-        }
 
         let expect = match self.expect {
             Some(expect) => expect,
@@ -79,8 +98,15 @@ impl Settings {
             None => seeds.len().min(MemberSettings::DEFAULT_EXPECT),
         };
         let id = self.id.clone().unwrap_or_else(|| identity::default_id(self, addr));
-        let settings =
-            MemberSettings { id: &id, cluster: &self.name, addr, seeds: &seeds, expect, timing: self.timing };
+        let settings = MemberSettings {
+            id: &id,
+            cluster: &self.name,
+            addr,
+            seeds: &seeds,
+            expect,
+            timing: self.timing(),
+            priority: self.priority,
+        };
 
         if self.is_standalone { self.standalone_file(&settings) } else { self.join_file(&settings) }
     }
@@ -104,15 +130,15 @@ impl Settings {
         let source = ConfigSource { file: &self.name, text: &settings.config_text() };
         let mut file = self.load_with_secret(&source, "secret", &self.secret)?;
         file.config.accepted_key = self.accepted_key(&source, &file.config.key)?;
-        self.check_tags()?;
 
         let (layer, mut local) = catalog::open(source.text, &file.config, &[]);
         let options = MemberOptions {
             recover_after: self.recover_after,
-            abstains: self.abstains,
+            abstains: self.votes == Some(false),
             has_state_dir: self.state_dir.is_some(),
         };
         MemberSettings::mark_as_library(&mut local, options);
+        local.priority = self.priority;
         Ok(ServerFile { config: file.config, layer, local, entry: Some(file.entry), seeds: file.members })
     }
 
@@ -170,7 +196,7 @@ impl Settings {
     /// `config`. Only a new cluster takes these settings.
     pub(super) fn warn_if_ignored(&self, config: &Config) {
         const REMEDY: &str = "to change it, stop all members and delete their `state_dir`";
-        let MemberTiming { profile, lease, forget_after } = self.timing;
+        let MemberTiming { profile, lease, forget_after } = self.timing();
 
         if config.lease != lease {
             let theirs = config.lease;

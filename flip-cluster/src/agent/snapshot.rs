@@ -9,10 +9,12 @@
 //! is needed. For any other change, such as a new config or a member that goes down, the agent
 //! calls `invalidate` or `note_event`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use flip_core::config::System;
 use flip_core::internal::MEMBER_FACT;
 use flip_core::internal::view::{Liveness, ViewEntry};
 use flip_core::{Node, Time};
@@ -102,7 +104,8 @@ impl Agent {
         let previous = self.membership.load_full();
         let by_position: MembersByPosition =
             (0..config.servers.len()).map(|position| member_at(node, position, &previous)).collect();
-        let by_id = by_position.iter().flatten().map(|member| (member.0.id.clone(), member.clone()));
+        let programs = by_position.iter().flatten().filter(|member| member.0.facts.contains_key(MEMBER_FACT));
+        let by_id = programs.map(|member| (member.0.id.clone(), member.clone()));
 
         self.set_membership(Membership {
             members: by_id.collect(),
@@ -133,9 +136,12 @@ fn member_at(node: &Node, position: usize, previous: &Membership) -> Option<Memb
     let same_generation = previous_member.filter(|member| member.0.generation == record.generation);
 
     // Every member of the library publishes `MEMBER_FACT` with its tags. A server without it is a
-    // daemon that only watches the cluster, or its tags have not arrived yet.
-    let facts = node.script_facts(position)?;
-    if !facts.contains_key(MEMBER_FACT) || record.life != Liveness::Up {
+    // daemon, or its tags have not arrived yet. A daemon is no member, but may own an address.
+    let no_facts = BTreeMap::new();
+    let facts = node.script_facts(position).unwrap_or(&no_facts);
+    let mut systems = server.systems.iter().map(|system| &node.config().systems[*system]);
+    let needs_no_tags = !server.systems.is_empty() && !systems.any(System::is_embedded);
+    if !(facts.contains_key(MEMBER_FACT) || needs_no_tags) || record.life != Liveness::Up {
         return None;
     }
 

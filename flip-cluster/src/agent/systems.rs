@@ -10,16 +10,17 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use flip_core::config::System;
-use flip_core::internal::SystemRole;
+use flip_core::config::{Item, System};
+use flip_core::internal::{Declaration, DeclarationKind, SystemRole, handler_conflict};
 use flip_runtime::os::lock;
+use serde_json::{Map, Value};
 use tokio::sync::{mpsc, watch};
 
 use super::hooks::UnfinishedHandlers;
 use super::task::Handler;
 use super::{OwnerSnapshot, Reply, wake_streams};
 use crate::error::Error;
-use crate::lease::Grant;
+use crate::lease::{Grant, ItemSettings};
 
 /// The state of a system that the agent writes, and the program reads.
 #[derive(Default)]
@@ -68,6 +69,8 @@ pub(crate) struct HandlerLimits {
     pub(crate) warm_up: Option<Duration>,
     /// True if a handler waits for its turn before it loads. Its warm-up counts from then.
     pub(crate) queues_loads: bool,
+    /// True if `warm_up` is only a default, which the system's `timeout` replaces.
+    pub(crate) has_default_warm_up: bool,
     /// True if `leave` fails when a handler fails or is dropped. Otherwise that is only logged.
     pub(crate) must_finish: bool,
 }
@@ -83,6 +86,11 @@ pub(crate) struct DeclaredSystem {
     pub(super) view: Arc<SystemView>,
     /// None unless its items are shards.
     pub(super) shard_count: Option<usize>,
+    is_replicated: bool,
+    /// The settings of the last item that has none of its own. Such handlers share them.
+    common_settings: ItemSettings,
+    /// The system's `config` from which those were made.
+    config: Map<String, Value>,
     /// The calls of `stop` that wait for handlers, and the handlers that have not finished since.
     pub(super) stop_replies: Vec<Reply>,
     pub(super) unfinished: UnfinishedHandlers,
@@ -96,7 +104,11 @@ pub(crate) struct DeclaredSystem {
 }
 
 impl DeclaredSystem {
-    pub(crate) fn new(handler: Option<Handler>, limits: HandlerLimits, shard_count: Option<usize>) -> Self {
+    pub(crate) fn new(
+        handler: Option<Handler>,
+        limits: HandlerLimits,
+        declaration: &Declaration<'_>,
+    ) -> Self {
         Self {
             role: if handler.is_some() { SystemRole::Serves } else { SystemRole::Observes },
             was_stopped: false,
@@ -106,7 +118,10 @@ impl DeclaredSystem {
             handler,
             limits,
             view: Arc::default(),
-            shard_count,
+            shard_count: (declaration.kind == DeclarationKind::Shards).then_some(declaration.items.len()),
+            is_replicated: declaration.is_replicated,
+            common_settings: ItemSettings::default(),
+            config: Map::new(),
             owners_changed: watch::Sender::new(()),
             watchers: Vec::new(),
         }
@@ -123,6 +138,25 @@ impl DeclaredSystem {
         wake_streams(&mut self.watchers);
     }
 
+    pub(super) fn settings_of(&mut self, system: &System, item: &Item) -> ItemSettings {
+        if item.own.is_some() {
+            return Arc::new(system.handler_settings(item));
+        }
+
+        if self.config != system.config {
+            self.config.clone_from(&system.config);
+            self.common_settings = Arc::new(system.handler_settings(item));
+        }
+        Arc::clone(&self.common_settings)
+    }
+
+    /// Returns why the handler cannot serve the cluster's `system`, which may have changed since the
+    /// declaration.
+    pub(super) fn conflict(&self, system: &System) -> Option<String> {
+        let of_kind = handler_conflict(system, self.is_replicated).map(|conflict| conflict.to_string());
+        of_kind.or_else(|| self.shard_count_conflict(system))
+    }
+
     /// Returns a message if this process has declared another number of shards than the cluster's
     /// `system` has. It then serves none, because it would map keys to other shards than the rest
     /// of the cluster.
@@ -132,6 +166,9 @@ impl DeclaredSystem {
         if own == theirs {
             return None;
         }
-        Some(format!("the cluster has {theirs} shards of {}, and this process {own}", system.name))
+        let name = &system.name;
+        Some(format!(
+            "the cluster has {theirs} shards of {name}, and this process {own}; use the same count, or a new name with `replaces`"
+        ))
     }
 }

@@ -10,15 +10,15 @@
 //! If the lease runs out at any point, the handler's future is dropped without being polled again.
 //! A `Grant` is the state of the lease that the agent and the handler share.
 
-use std::any::Any;
 use std::future::poll_fn;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use flip_core::Time;
 use flip_runtime::environment::BoxFuture;
+use flip_runtime::internal::catch_async_panic;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::timeout;
 
@@ -143,10 +143,10 @@ async fn run_until_revoked(handler: Handler, item: String, grant: Arc<Grant>) ->
 
 async fn run_once(handler: &Handler, item: &str, grant: &Arc<Grant>) -> Result<(), HandlerError> {
     // The call is part of the future, because it may panic too.
-    let mut run = Box::pin(async {
+    let mut run = pin!(catch_async_panic(async {
         let future = handler(item, Arc::clone(grant)).ok_or(HandlerError::InvalidItem)?;
         future.await.map_err(HandlerError::Returned)
-    });
+    }));
 
     poll_fn(move |cx| {
         // The lease is tested before each poll. After the process was paused, this task may run
@@ -154,21 +154,7 @@ async fn run_once(handler: &Handler, item: &str, grant: &Arc<Grant>) -> Result<(
         if !grant.is_held() {
             return Poll::Ready(Err(HandlerError::LeaseExpired));
         }
-
-        match catch_unwind(AssertUnwindSafe(|| run.as_mut().poll(cx))) {
-            Ok(polled) => polled,
-            Err(payload) => Poll::Ready(Err(HandlerError::Panicked(panic_message(&*payload)))),
-        }
+        run.as_mut().poll(cx).map(|result| result.map_err(HandlerError::Panicked)?)
     })
     .await
-}
-
-fn panic_message(payload: &(dyn Any + Send)) -> String {
-    if let Some(text) = payload.downcast_ref::<&str>() {
-        (*text).to_owned()
-    } else if let Some(text) = payload.downcast_ref::<String>() {
-        text.clone()
-    } else {
-        "no message".to_owned()
-    }
 }

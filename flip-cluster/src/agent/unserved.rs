@@ -3,7 +3,8 @@
 //! list this member for a system that it cannot serve:
 //!
 //! - The member served the system in an earlier run, and has not declared it again yet.
-//! - It has declared the system with another number of shards than the cluster has.
+//! - It has declared the system with another number of shards, or another type, than the cluster
+//!   has.
 //! - The program's runtime is blocked, so that no handler can run.
 
 use flip_core::Input;
@@ -20,7 +21,7 @@ impl Agent {
 
         for &position in &config.my().systems {
             let system = &config.systems[position];
-            let fault = self.fault_of(system);
+            let fault = if self.host_of(system).is_some() { None } else { self.fault_of(system) };
 
             // A fault is reported each time, because its cause may have changed, or the node may be
             // a new one. That all is well is reported only once, after a fault.
@@ -44,7 +45,7 @@ impl Agent {
             let problem = "the runtime of this process is blocked".to_owned();
             return Some(SystemFault { problem, may_recur: true });
         }
-        declared.shard_count_conflict(system).map(|problem| SystemFault { problem, may_recur: false })
+        declared.conflict(system).map(|problem| SystemFault { problem, may_recur: false })
     }
 
     /// Records that a system is not served. The first time, it logs a conflict with the cluster.
@@ -52,11 +53,10 @@ impl Agent {
         let is_new = self.unserved.insert(system.name.clone());
         if is_new
             && let Some(declared) = self.systems.get(&system.name)
-            && let Some(conflict) = declared.shard_count_conflict(system)
+            && declared.handler.is_some()
+            && let Some(conflict) = declared.conflict(system)
         {
-            tracing::error!(
-                "{conflict}, so it serves none of them; use the same count, or a new name with `replaces`"
-            );
+            tracing::error!("this process serves no item of {}: {conflict}", system.name);
         }
     }
 }

@@ -11,15 +11,24 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use flip_core::Time;
 use flip_core::id::ItemId;
 use flip_runtime::environment::Environment;
+use serde_json::{Map, Value};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::error::HandlerError;
 
+/// The settings of an item, for `Lease::config`.
+pub(crate) type ItemSettings = Arc<Map<String, Value>>;
+
+static NEXT_SERIAL: AtomicU64 = AtomicU64::new(0);
+
 /// The state of a lease, which the node's thread shares with the handler.
 pub(crate) struct Grant {
     item: ItemId,
-    /// The fencing token, which is different for each lease of the item.
+    /// Tells this grant from all others of the process, also without a token.
+    serial: u64,
+    /// The fencing token, which is different for each lease of the item; or `NO_TOKEN`.
     pub(super) token: u64,
+    pub(super) settings: ItemSettings,
     /// The expiry, in nanoseconds on the clock of `env`.
     until: AtomicU64,
     shared: Arc<SharedLeaseState>,
@@ -36,16 +45,24 @@ pub(crate) struct Grant {
 }
 
 impl Grant {
+    /// The token of an item that needs no lease: a replicated one, or one that is `keep`.
+    pub(crate) const NO_TOKEN: u64 = 0;
+    /// The expiry of such a grant.
+    pub(crate) const NEVER: Time = Time::from_nanos(u64::MAX);
+
     pub(crate) fn new(
         item: ItemId,
         token: u64,
+        settings: ItemSettings,
         until: Time,
         shared: Arc<SharedLeaseState>,
         env: Arc<dyn Environment>,
     ) -> Self {
         Self {
             item,
+            serial: NEXT_SERIAL.fetch_add(1, Ordering::Relaxed),
             token,
+            settings,
             until: until.as_nanos().into(),
             shared,
             is_shared: AtomicBool::new(false),
@@ -122,9 +139,14 @@ impl Grant {
         self.is_ready() && !self.is_revoked() && self.is_held()
     }
 
-    /// Returns whether this is the lease with that token, and has not been revoked.
-    pub(crate) fn is_current(&self, token: u64) -> bool {
-        self.token == token && !self.is_revoked()
+    /// Returns whether the voters have to renew it.
+    pub(crate) const fn is_leased(&self) -> bool {
+        self.token != Self::NO_TOKEN
+    }
+
+    /// Returns whether this is the grant with that serial, and has not been revoked.
+    pub(crate) fn is_current(&self, serial: u64) -> bool {
+        self.serial == serial && !self.is_revoked()
     }
 
     /// Wakes the handler, which has its grace period to finish.
@@ -154,7 +176,7 @@ impl Grant {
 
     pub(crate) fn report(&self, event: HandlerEvent) {
         // The node may have stopped.
-        let _ = self.shared.reports.send(HandlerReport { item: self.item, token: self.token, event });
+        let _ = self.shared.reports.send(HandlerReport { item: self.item, serial: self.serial, event });
     }
 }
 
@@ -183,9 +205,9 @@ pub(crate) enum HandlerEvent {
     Failed(HandlerError),
 }
 
-/// An event of the handler of `item`. The token shows whether it is from the current lease.
+/// An event of the handler of `item`. The serial shows whether it is from the current lease.
 pub(crate) struct HandlerReport {
     pub(crate) item: ItemId,
-    pub(crate) token: u64,
+    pub(crate) serial: u64,
     pub(crate) event: HandlerEvent,
 }

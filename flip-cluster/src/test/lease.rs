@@ -35,10 +35,19 @@ impl TestLease {
     /// Returns a lease with this fencing token, which holds until [`expire`](Self::expire) is
     /// called.
     pub fn new<T>(item: T, token: u64) -> (Lease<T>, Self) {
+        Self::with_config(item, token, "{}")
+    }
+
+    /// Like [`new`](Self::new), with the settings for [`Lease::config`] as the text of a JSON object.
+    ///
+    /// # Panics
+    /// If the text is no such object.
+    pub fn with_config<T>(item: T, token: u64, json: &str) -> (Lease<T>, Self) {
+        let settings = Arc::new(serde_json::from_str(json).expect("the settings are a JSON object"));
         let (reports, _) = mpsc::unbounded_channel();
         let shared = Arc::new(SharedLeaseState { until: 0.into(), reports });
         let mut grant =
-            Grant::new(ItemId(0), token, Time::from_nanos(u64::MAX), shared, Arc::new(Host::default()));
+            Grant::new(ItemId(0), token, settings, Grant::NEVER, shared, Arc::new(Host::default()));
         grant.require_warm_up();
 
         let grant = Arc::new(grant);

@@ -1,6 +1,8 @@
 //! Tests of the public API with whole clusters on the virtual network. They need an optimized core:
 //! `scripts/test --sim` runs them.
 
+#[cfg(feature = "file")]
+mod config_file;
 mod failures;
 mod handlers;
 mod health;

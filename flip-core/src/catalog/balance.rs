@@ -9,7 +9,7 @@
 //!    present server as its home. So a member keeps the items that it took over from a member that
 //!    is gone. Then as few items as possible get another home, until the loads are even or the
 //!    round has reached its size limit (`even_out`). A new member gets one item, and more as it
-//!    serves them (`room`).
+//!    serves them (`room`). Where the loads differ by one, the better priority has the larger load.
 //! 2. In a system with fewer items than members, the items that no server has held yet go to the
 //!    members with the fewest items of all systems (`spread_never_held`).
 //! 3. Every home that differs from the stored home is returned.
@@ -68,7 +68,7 @@ pub(crate) enum Pace {
 /// Returns whether the new members of a system get their items by rounds. In other systems, the
 /// edit that adds a member also gives it items (see `homes`).
 pub(crate) fn is_balanced_in_rounds(system: &System) -> bool {
-    system.kind == SystemKind::Shard && system.is_embedded()
+    system.kind == SystemKind::Shard && system.is_declared()
 }
 
 /// Returns whether a system has many items, and no round has stored their homes yet. Until then the
@@ -213,7 +213,16 @@ impl<S: BalanceSource> Round<'_, S> {
         let (Some(fewest), Some(most)) = (member_loads.clone().min(), member_loads.max()) else {
             return false;
         };
-        most > fewest + 1
+        most > fewest + 1 || self.priority_inversion(&self.members, &loads).is_some()
+    }
+
+    /// Returns a member that has more items than one with a better priority, and that other one.
+    /// `members` are in the order of their priorities.
+    fn priority_inversion(&self, members: &[usize], loads: &[usize]) -> Option<(usize, usize)> {
+        let priority = |member: &usize| self.config.servers[*member].priority;
+        let fewest = *members.iter().min_by_key(|member| loads[**member])?;
+        let fuller = members.iter().rfind(|member| loads[**member] > loads[fewest])?;
+        (priority(&fewest) < priority(fuller)).then_some((*fuller, fewest))
     }
 
     /// Returns whether a movable item is assigned to another server than its home. Until that
@@ -259,7 +268,10 @@ impl<S: BalanceSource> Round<'_, S> {
                 continue;
             }
 
-            let is_candidate = |member: &usize| loads[*member] == 0 && !self.source.is_suspect(*member);
+            let priority = |member: usize| self.config.servers[member].priority;
+            let is_candidate = |member: &usize| {
+                loads[*member] == 0 && !self.source.is_suspect(*member) && priority(*member) <= priority(home)
+            };
             let without_item = self.members.iter().copied().filter(is_candidate);
             let Some(target) = without_item.min_by_key(|member| total_loads[*member]) else { return };
             if total_loads[target] + 1 < total_loads[home] {

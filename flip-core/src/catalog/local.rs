@@ -56,8 +56,14 @@ pub struct LocalSettings {
     /// The settings for a new cluster, if the file has `bootstrap_expect` and so allows the server
     /// to found one together with its seeds.
     pub(crate) bootstrap: Option<BootstrapSettings>,
-    /// None in a daemon, as opposed to a program that embeds flip as a library.
+    /// None unless the library has made this server's file from the settings of its builder.
     pub(crate) library: Option<LibrarySettings>,
+    /// True if the server has no state dir, so that its vote ends with its process.
+    #[doc(hidden)]
+    pub is_stateless: bool,
+    /// The priority that a program has given its server, until the catalog has it.
+    #[doc(hidden)]
+    pub priority: Option<u32>,
     /// The only programs that the config may name, in a cluster without a key.
     pub(super) trusted: Option<Arc<TrustedPrograms>>,
 }
@@ -69,7 +75,6 @@ pub(crate) struct LibrarySettings {
     pub(crate) recover_after: Option<Duration>,
     /// True if the member refuses to vote.
     pub(crate) abstains: bool,
-    pub(crate) has_state_dir: bool,
     /// True if the member has no socket, so that no other one has ever known it.
     pub(crate) is_standalone: bool,
 }
@@ -137,6 +142,8 @@ impl LocalSettings {
             resolved_hosts: ResolvedHosts::default(),
             bootstrap: None,
             library: None,
+            is_stateless: false,
+            priority: None,
             trusted: None,
         }
     }
@@ -183,6 +190,8 @@ impl LocalSettings {
         Self {
             trusted: self.trusted.as_ref().map(|trusted| Arc::new(trusted.union(&of_file))),
             keys_at_start: Some(self.keys_at_start.as_ref().unwrap_or(&self.top_level_keys).clone()),
+            is_stateless: self.is_stateless,
+            priority: self.priority,
             address_change: self.address_change,
             seed_addresses: self.seed_addresses.clone(),
             resolved_hosts: self.resolved_hosts.clone(),
@@ -246,6 +255,8 @@ impl LocalSettings {
             seeds: _,
             bootstrap: _,
             library: _,
+            is_stateless: _,
+            priority: _,
         } = other;
 
         self.is_same_for_items(other)

@@ -56,7 +56,7 @@ fn may_stay_unhealthy(item: &ParsedItem, system_checks: &[Check]) -> bool {
 /// move it back to its home.
 fn apply_failback_of_jobs(system: &mut ParsedSystem, scripts: &[NamedScript]) {
     let is_job =
-        system.kind == SystemKind::Shard && handlers::is_run_handler(&handlers::alive_name(system), scripts);
+        system.kind == SystemKind::Shard && handlers::has_run_handler(system, scripts) && !system.is_native;
     if !is_job || system.given_keys.has("failback") {
         return;
     }

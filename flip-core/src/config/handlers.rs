@@ -1,5 +1,6 @@
-//! Validates the handlers of a system. `alive` and `down` must be of one kind: a built-in (native)
-//! pair such as `ip_up` and `ip_down`, Lua scripts, or paths of programs.
+//! Validates the handlers of a system. `alive` and `down` must be of one kind: a built-in pair such
+//! as `ip_up` and `ip_down`, Lua scripts, or paths of programs. `"alive": "native"` needs no `down`:
+//! both hooks are in a program that embeds flip-cluster.
 //!
 //! A system that omits these keys gets the handlers `<name>_up` and `<name>_down`, so a system
 //! named `ip` needs neither key. While the config is loaded, `resolve` calls `check` for each
@@ -17,7 +18,7 @@ use super::problem::Problems;
 use super::programs::{ParsedHandler, abbreviate_handler, is_program};
 use super::raw::format_names;
 use super::scripts::{self, NamedScript, ScriptFileStatus};
-use super::{HANDLERS, IP_UP, IsolationPolicy, RUN_UP, SITE_HANDLERS};
+use super::{HANDLERS, IP_UP, IsolationPolicy, NATIVE, RUN_HANDLERS, RUN_UP, SITE_HANDLERS, SystemKind};
 
 /// Returns the name of the handler that brings an item up; by default `<name>_up`.
 pub(super) fn alive_name(system: &ParsedSystem) -> String {
@@ -49,26 +50,48 @@ pub(super) fn down_name(system: &ParsedSystem) -> String {
 /// Returns whether this handler is a user's script or program. The items of such a handler may have
 /// settings with any name.
 pub(crate) fn is_user_defined(alive: &str) -> bool {
-    HANDLERS.iter().chain([&SITE_HANDLERS]).all(|(native, _)| *native != alive)
+    HANDLERS.iter().chain([&SITE_HANDLERS]).all(|(built_in, _)| *built_in != alive)
 }
 
 /// Returns whether a name is that of a built-in handler, for `alive` or for `down`.
-pub(super) fn is_native(name: &str) -> bool {
+pub(super) fn is_built_in(name: &str) -> bool {
     HANDLERS.iter().any(|(up, down)| [*up, *down].contains(&name))
 }
 
-/// Returns whether `alive` is the built-in handler of `flip run`, which runs a command on one
-/// server. A script named `run_up` has precedence, because configs that are older than the built-in
-/// handler may use such a script.
-pub(super) fn is_run_handler(alive: &str, scripts: &[NamedScript]) -> bool {
-    alive == RUN_UP && !has_script_file(alive, scripts)
+/// Returns whether a system has the built-in handler of `flip run`, which starts nothing by itself.
+/// A script named `run_up` has precedence, because configs that are older than the built-in handler
+/// may use such a script.
+pub(super) fn has_run_handler(system: &ParsedSystem, scripts: &[NamedScript]) -> bool {
+    system.is_native || (alive_name(system) == RUN_UP && !has_script_file(RUN_UP, scripts))
 }
 
-/// Defaults `isolated` to `drop` for the items of `flip run`, whose commands must run on at most
-/// one server.
+/// Gives each `native` system the handler of `flip run`, as the systems have that a program
+/// declares. A script of that name has precedence.
+pub(super) fn resolve_native(parsed: &mut ParsedConfig, scripts: &[NamedScript], problems: &mut Problems) {
+    for system in &mut parsed.cluster.systems {
+        let is_native =
+            |alive: &&mut ParsedHandler| alive.name == NATIVE && !has_script_file(NATIVE, scripts);
+        let Some(alive) = system.alive.as_mut().filter(is_native) else { continue };
+
+        if let Some(down) = system.down.as_ref().filter(|down| down.name != NATIVE) {
+            let message =
+                format!("`down` cannot be \"{}\" in a native system", abbreviate_handler(&down.name));
+            problems.error(&down.at, message, "remove this key; the program has both hooks");
+        }
+
+        let (run_up, run_down) = RUN_HANDLERS;
+        run_up.clone_into(&mut alive.name);
+        system.down = Some(ParsedHandler { name: run_down.to_owned(), ..alive.clone() });
+        system.is_native = true;
+    }
+}
+
+/// Defaults `isolated` to `drop` for the items of `flip run` and of programs, which must run on at
+/// most one server.
 pub(super) fn apply_default_isolation(parsed: &mut ParsedConfig, scripts: &[NamedScript]) {
     for system in &mut parsed.cluster.systems {
-        if !system.given_keys.has("isolated") && is_run_handler(&alive_name(system), scripts) {
+        let runs_everywhere = system.is_native && system.kind == SystemKind::Replicate;
+        if !system.given_keys.has("isolated") && has_run_handler(system, scripts) && !runs_everywhere {
             imply_drop(system);
         }
     }
@@ -85,7 +108,7 @@ pub(super) fn imply_drop(system: &mut ParsedSystem) {
     }
 }
 
-/// Returns whether a name under `alive` is a program, a native handler or a valid script.
+/// Returns whether a name under `alive` is a program, a built-in handler or a valid script.
 pub(super) fn is_valid_alive_handler(alive: &str, scripts: &[NamedScript]) -> bool {
     let script = scripts::file_status(alive, scripts);
     is_program(alive)
@@ -97,11 +120,15 @@ pub(super) fn is_valid_alive_handler(alive: &str, scripts: &[NamedScript]) -> bo
 pub(super) fn missing_scripts(systems: &[ParsedSystem], scripts: &[NamedScript]) -> Vec<String> {
     let names = systems.iter().flat_map(|system| [alive_name(system), down_name(system)]);
 
-    names.filter(|name| !is_program(name) && !is_native(name) && !has_script_file(name, scripts)).collect()
+    names.filter(|name| !is_program(name) && !is_built_in(name) && !has_script_file(name, scripts)).collect()
 }
 
-/// Checks that both handlers are known and belong together: a pair of native ones, or scripts.
+/// Checks that both handlers are known and belong together: a pair of built-in ones, or scripts.
 pub(super) fn check(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut Problems) {
+    if system.is_native {
+        return;
+    }
+
     let alive = alive_name(system);
     let down = down_name(system);
     if is_program(&alive) {
@@ -109,7 +136,7 @@ pub(super) fn check(system: &ParsedSystem, scripts: &[NamedScript], problems: &m
         return;
     }
 
-    if let Some(expected_down) = native_down_name(&alive, scripts) {
+    if let Some(expected_down) = built_in_down_name(&alive, scripts) {
         if down != expected_down {
             reject_unmatched_down(system, &alive, expected_down, problems);
         }
@@ -120,16 +147,16 @@ pub(super) fn check(system: &ParsedSystem, scripts: &[NamedScript], problems: &m
     }
 }
 
-/// Returns the `down` handler that belongs to a native `alive` handler.
-fn native_down_name(alive: &str, scripts: &[NamedScript]) -> Option<&'static str> {
-    let is_shadowed_by_script = alive == RUN_UP && !is_run_handler(alive, scripts);
+/// Returns the `down` handler that belongs to a built-in `alive` handler.
+fn built_in_down_name(alive: &str, scripts: &[NamedScript]) -> Option<&'static str> {
+    let is_shadowed_by_script = alive == RUN_UP && has_script_file(alive, scripts);
     if is_shadowed_by_script {
         return None;
     }
     HANDLERS.iter().find(|(up, _)| *up == alive).map(|(_, down)| *down)
 }
 
-/// Reports that `down` is not the handler that belongs to the native handler `alive`.
+/// Reports that `down` is not the handler that belongs to the built-in handler `alive`.
 fn reject_unmatched_down(system: &ParsedSystem, alive: &str, expected_down: &str, problems: &mut Problems) {
     let Some(handler) = &system.down else {
         reject_default_handler(system, "down", &[expected_down], problems);
@@ -224,7 +251,7 @@ fn report_missing_down_script(system: &ParsedSystem, scripts: &[NamedScript], pr
 
     if let Some(handler) = &system.down {
         let message = format!("found \"{found}\", expected a script, because `alive` is a script{path_hint}");
-        if is_native(&down) {
+        if is_built_in(&down) {
             problems.error_without_help(&handler.at, message);
         } else {
             problems.warn_dangling(&handler.at, message, "create the script and run `flip reload`");
@@ -257,7 +284,7 @@ fn reject_handler(handler: &ParsedHandler, key: &str, scripts: &[NamedScript], p
 
     // This test comes first, so that a typo in a built-in name is an error, and not only a warning
     // about a missing script.
-    if let Some(near) = nearest(found, known) {
+    if let Some(near) = nearest(found, known.into_iter().chain([NATIVE]).filter(|name| *name != found)) {
         problems.error(at, message, format!("did you mean \"{near}\"?"));
         return;
     }
@@ -275,7 +302,7 @@ fn reject_handler(handler: &ParsedHandler, key: &str, scripts: &[NamedScript], p
             problems.error(at, message, "to run a program, specify its absolute path")
         }
         // The caller of the loader has not looked for a file with this name.
-        None if !is_native(found) => {
+        None if !is_built_in(found) => {
             let help =
                 format!("if `{}` is a new script, run `flip reload` to load it", abbreviate_handler(found));
             problems.warn_dangling(at, message, help);

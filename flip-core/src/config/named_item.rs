@@ -10,13 +10,14 @@
 //! is such a key, the hooks get the whole object.
 
 use jsonc_parser::ast::Value;
+use serde_json::Map;
 
 use super::names::check_item_name;
 use super::nearest::nearest;
 use super::parsed::ParsedItem;
 use super::problem::Problems;
 use super::raw::{Fields, JsonNode};
-use super::{ItemPolicy, failback, reference};
+use super::{EMBEDDED, Item, ItemPolicy, REPLACES, SHARD_COUNT, System, failback, reference};
 
 const EXPECTED: &str = "an item: a string, or an object with the key `name`";
 
@@ -26,6 +27,23 @@ const SHARED_KEYS: &[&str] = &["servers", "apart"];
 /// Returns whether a key of an item is a setting for its hooks.
 pub(super) fn is_hook_setting(key: &str) -> bool {
     SHARED_KEYS.contains(&key) || !reference::keys_at(&["items"]).contains(&key)
+}
+
+impl System {
+    /// Returns the settings that a program's handler gets for an item: those of the system,
+    /// overridden by the item's own. flip's keys are not among them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn handler_settings(&self, item: &Item) -> Map<String, serde_json::Value> {
+        let mut settings = self.config.clone();
+        if self.is_declared() {
+            settings.retain(|key, _| ![EMBEDDED, SHARD_COUNT, REPLACES].contains(&key.as_str()));
+        }
+
+        let own = item.own.iter().flatten().filter(|(key, _)| is_hook_setting(key));
+        settings.extend(own.map(|(key, value)| (key.clone(), value.clone())));
+        settings
+    }
 }
 
 /// Reads one entry of `data`. `policy` is that of the system, which the item inherits.

@@ -52,6 +52,7 @@ pub(super) fn abbreviate_handler(name: &str) -> String {
 }
 
 /// The value of `alive` or `down`.
+#[derive(Clone)]
 pub(super) struct ParsedHandler {
     /// The name of a handler or script, or the path of a program.
     pub name: String,

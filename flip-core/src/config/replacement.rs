@@ -21,7 +21,7 @@ impl System {
         let replaced = self.config.get(REPLACES)?;
         // In a system that the library has not declared, `replaces` is an ordinary setting for
         // hooks.
-        if self.is_embedded() { replaced.as_str() } else { None }
+        if self.is_declared() { replaced.as_str() } else { None }
     }
 }
 

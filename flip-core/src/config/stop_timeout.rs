@@ -12,7 +12,7 @@ use super::parsed::{ParsedConfig, ParsedItem, ParsedSystem};
 use super::problem::Problems;
 use super::raw::JsonNode;
 use super::scripts::{NamedScript, RUNS_GROUPS, has_function};
-use super::{EMBEDDED, IsolationPolicy, bounds, handlers, ip, services};
+use super::{IsolationPolicy, bounds, handlers, ip, services};
 
 pub(super) const KEYS: [&str; 2] = ["stop_timeout", "fence"];
 pub(super) const STOP_TIMEOUT_FORM: DurationForm = DurationForm::millis(bounds::STOP_TIMEOUT);
@@ -29,8 +29,7 @@ pub(super) fn apply(
 ) {
     for system in &mut parsed.cluster.systems {
         let alive = handlers::alive_name(system);
-        let has_hooks =
-            !ip::is_ip(system) && !handlers::is_run_handler(&alive, scripts) && !system.has_setting(EMBEDDED);
+        let has_hooks = !ip::is_ip(system) && !handlers::has_run_handler(system, scripts);
         check_system_keys(system, has_hooks, problems);
         if !has_hooks {
             continue;

@@ -83,6 +83,12 @@ impl Timing {
         (self.ping_timeout * 8 / 5).clamp(Duration::from_millis(*bounds::LEASE.start()), DEFAULT_LEASE_TTL)
     }
 
+    /// Returns the default lease for the items of programs. It leaves time for a round of renewals
+    /// after a silence of `ping_timeout`.
+    pub(crate) fn lease_of_programs(&self) -> Duration {
+        (self.ping_timeout * 4).clamp(Duration::from_secs(1), DEFAULT_LEASE_TTL)
+    }
+
     /// Returns the time between two pings to a suspected server.
     #[must_use]
     pub fn case_ping_interval(&self) -> Duration {

@@ -7,6 +7,9 @@
 //!
 //! Every member declares the same system, so the edits usually add only what the config lacks.
 //!
+//! A system that an operator has defined, in a file or by a command, is never written. The program
+//! only attaches its handler to it.
+//!
 //! A system can *replace* another system, for example to change the number of shards. The systems
 //! of such a chain are *versions* of each other, and only one version has holders at a time.
 
@@ -18,7 +21,7 @@ use serde_json::{Map, json};
 use super::{is_shard_of, item_names};
 use crate::base::id::ItemId;
 use crate::catalog::Edit;
-use crate::config::{Config, EMBEDDED, REPLACES, RUN_HANDLERS, SHARD_COUNT, System};
+use crate::config::{Config, EMBEDDED, Failback, REPLACES, RUN_HANDLERS, SHARD_COUNT, System, SystemKind};
 
 /// A system as a program declares it.
 pub struct Declaration<'a> {
@@ -27,6 +30,44 @@ pub struct Declaration<'a> {
     pub items: &'a [String],
     /// The name of the system that it replaces.
     pub replaces: Option<&'a str>,
+    /// True if each item runs on all members.
+    pub is_replicated: bool,
+    pub member: DeclaringMember<'a>,
+}
+
+/// The settings of a member that bear on its declarations.
+#[derive(Clone, Copy, Default)]
+pub struct DeclaringMember<'a> {
+    /// The config of its own file, if an operator has written one.
+    pub file: Option<&'a Config>,
+    pub has_priority: bool,
+}
+
+impl<'a> DeclaringMember<'a> {
+    /// Returns the system of this name if an operator has defined it. The member's file counts too,
+    /// because it may not have been merged yet.
+    #[must_use]
+    pub fn operator_system<'c>(&self, name: &str, config: &'c Config) -> Option<&'c System>
+    where
+        'a: 'c,
+    {
+        let systems = config.systems.iter().chain(self.file.into_iter().flat_map(|file| &file.systems));
+        // A program may also take part in a system of `flip run`, as in one of its own.
+        systems.filter(|system| system.name == name).find(|system| system.hooks.is_native || !system.is_run())
+    }
+}
+
+/// Returns why a program's handler cannot serve a system.
+#[must_use]
+pub fn handler_conflict(system: &System, is_replicated: bool) -> Option<DeclarationConflict> {
+    let name = system.name.clone();
+    if !system.is_run() {
+        return Some(DeclarationConflict::NotNative { system: name });
+    }
+
+    // A handler for shards would fence with a token of zero.
+    let has_replicas = system.kind == SystemKind::Replicate;
+    (has_replicas != is_replicated).then_some(DeclarationConflict::Kind { system: name, has_replicas })
 }
 
 /// How a system was declared.
@@ -125,6 +166,18 @@ impl Declaration<'_> {
         }
     }
 
+    /// Like [`Self::check`], for a declaration with a handler.
+    ///
+    /// # Errors
+    /// Also if the handler cannot serve the system.
+    pub fn check_with_handler(&self, config: &Config) -> Result<(), DeclarationConflict> {
+        let system = self.member.operator_system(self.name, config).or_else(|| self.existing_system(config));
+        match system.and_then(|system| handler_conflict(system, self.is_replicated)) {
+            Some(conflict) => Err(conflict),
+            None => self.check(config),
+        }
+    }
+
     /// Returns the cluster's number of items, if they are fixed and are not the declared ones.
     fn conflicting_item_count(&self, config: &Config) -> Option<usize> {
         // The items of such a system may change, so no list contradicts it.
@@ -157,16 +210,34 @@ impl Declaration<'_> {
     /// Returns the edit that creates the system if the config lacks it, or else rewrites it if
     /// `scope` says so.
     fn system_edit(&self, config: &Config, scope: EditScope) -> Option<Edit> {
-        if self.existing_system(config).is_none() {
-            return Some(self.creation_edit());
+        if self.member.operator_system(self.name, config).is_some() {
+            return None;
         }
+
+        let failback = self.failback(config);
+        let Some(system) = self.existing_system(config) else { return Some(self.creation_edit(failback)) };
+
+        // A member without a priority may have created the singleton.
+        let mut change = Map::new();
+        let is_singleton = self.kind == DeclarationKind::Singleton && system.is_declared();
+        let stays = system.items.get(0).is_none_or(|item| item.policy.failback == Failback::Never);
+        if is_singleton && stays && failback == "auto" && !self.is_replicated {
+            change.insert("failback".into(), failback.into());
+        }
+
         // An empty change writes the entry again as it is, so that a majority has to store it.
-        (scope == EditScope::All).then(|| Edit::ChangeSystem { name: self.name.into(), change: Map::new() })
+        let is_due = scope == EditScope::All || !change.is_empty();
+        is_due.then(|| Edit::ChangeSystem { name: self.name.into(), change })
     }
 
-    fn creation_edit(&self) -> Edit {
-        // With `never`, a singleton is not interrupted only to move it back to its first holder.
-        let failback = if self.kind == DeclarationKind::Singleton { "never" } else { "auto" };
+    /// With `never`, a singleton is not interrupted only to move it back to its first holder. With
+    /// priorities, it has a better one to go to.
+    fn failback(&self, config: &Config) -> &'static str {
+        let has_priority = self.member.has_priority || config.my().priority != u64::MAX;
+        if self.kind == DeclarationKind::Singleton && !has_priority { "never" } else { "auto" }
+    }
+
+    fn creation_edit(&self, failback: &str) -> Edit {
         let mut config = json!({EMBEDDED: true});
         if self.kind == DeclarationKind::Shards {
             config[SHARD_COUNT] = self.items.len().into();
@@ -175,12 +246,14 @@ impl Declaration<'_> {
             config[REPLACES] = replaced.into();
         }
 
-        let settings = [
-            ("alive", json!(RUN_HANDLERS.0)),
-            ("down", json!(RUN_HANDLERS.1)),
-            ("failback", json!(failback)),
-            ("config", config),
-        ];
+        let mut settings = vec![("alive", json!(RUN_HANDLERS.0)), ("down", json!(RUN_HANDLERS.1))];
+        if self.is_replicated {
+            settings.extend([("type", json!("replicate")), ("isolated", json!("keep"))]);
+        } else {
+            settings.push(("failback", json!(failback)));
+        }
+        settings.push(("config", config));
+
         let value = settings.into_iter().map(|(key, value)| (key.into(), value)).collect();
         Edit::SetSystem { name: self.name.into(), value, new: true }
     }
@@ -227,6 +300,11 @@ impl Declaration<'_> {
     /// Returns the edit that lists the system in this member's entry of `servers`, which lets the
     /// member hold its items; none if no edit is needed.
     fn own_entry_edit(&self, config: &Config, scope: EditScope) -> Option<Edit> {
+        // The operator's file says which servers take part in the operator's systems.
+        if self.member.file.is_some() && self.member.operator_system(self.name, config).is_some() {
+            return None;
+        }
+
         let me = config.my();
         let mut own_systems: Vec<_> =
             me.systems.iter().map(|system| &*config.systems[*system].name).collect();
@@ -265,6 +343,10 @@ pub enum DeclarationConflict {
     Items { system: String, present_items: usize },
     /// The declaration replaces the system `replaced`, but the cluster's system does not.
     Replaces { system: String, replaced: String },
+    /// The cluster's system has another handler, such as a script.
+    NotNative { system: String },
+    /// One of the two is replicated, and the other one sharded.
+    Kind { system: String, has_replicas: bool },
 }
 
 impl fmt::Display for DeclarationConflict {
@@ -277,6 +359,16 @@ impl fmt::Display for DeclarationConflict {
             ),
             Self::Replaces { system, replaced } => {
                 write!(f, "the cluster has {system}, which does not replace {replaced}; use a new name")
+            }
+            Self::NotNative { system } => write!(
+                f,
+                "the cluster has {system} with another handler; give it \"alive\": \"native\", or call `observe`"
+            ),
+            Self::Kind { system, has_replicas: true } => {
+                write!(f, "the cluster replicates {system}, so its items have no lease; call `replicated()`")
+            }
+            Self::Kind { system, has_replicas: false } => {
+                write!(f, "the cluster shards {system}; remove `replicated()`, or use a new name")
             }
         }
     }

@@ -18,6 +18,7 @@ pub struct MemberSettings<'a> {
     /// How many seeds must meet to bootstrap a cluster.
     pub expect: usize,
     pub timing: MemberTiming,
+    pub priority: Option<u32>,
 }
 
 /// The settings of a member that concern only itself.
@@ -39,7 +40,7 @@ impl MemberSettings<'_> {
     #[must_use]
     pub fn config_text(&self) -> String {
         let MemberTiming { profile, lease, forget_after } = self.timing;
-        let config = json!({
+        let mut config = json!({
             "id": self.id,
             "cluster_id": self.cluster,
             "key_file": "secret",
@@ -51,14 +52,17 @@ impl MemberSettings<'_> {
             "lease": lease.as_millis() as u64,
             "forget_after": forget_after.as_millis() as u64,
         });
+        if let Some(priority) = self.priority {
+            config["priority"] = priority.into();
+        }
         config.to_string()
     }
 
     /// Marks `local` as the settings of a member of the library, not of a daemon.
     pub const fn mark_as_library(local: &mut LocalSettings, options: MemberOptions) {
         let MemberOptions { recover_after, abstains, has_state_dir } = options;
-        local.library =
-            Some(LibrarySettings { recover_after, abstains, has_state_dir, is_standalone: false });
+        local.library = Some(LibrarySettings { recover_after, abstains, is_standalone: false });
+        local.is_stateless = !has_state_dir;
         if let Some(bootstrap) = &mut local.bootstrap {
             bootstrap.is_library = true;
         }
@@ -82,12 +86,8 @@ impl MemberSettings<'_> {
     /// Marks `local` as the settings of a member that is a cluster by itself. Such a member must
     /// have no socket and no state dir.
     pub const fn mark_as_standalone(local: &mut LocalSettings) {
-        local.library = Some(LibrarySettings {
-            recover_after: None,
-            abstains: false,
-            has_state_dir: false,
-            is_standalone: true,
-        });
+        local.library = Some(LibrarySettings { recover_after: None, abstains: false, is_standalone: true });
+        local.is_stateless = true;
     }
 
     /// Returns the id of a member that was given none.

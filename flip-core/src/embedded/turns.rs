@@ -114,8 +114,14 @@ mod tests {
     /// the step.
     fn steps_waited(config_at: impl Fn(u32) -> Config, is_up: impl Fn(&str) -> bool) -> u32 {
         let items = vec![String::new(); 4000];
-        let declaration =
-            Declaration { name: "test", kind: DeclarationKind::Shards, items: &items, replaces: None };
+        let declaration = Declaration {
+            name: "test",
+            kind: DeclarationKind::Shards,
+            items: &items,
+            replaces: None,
+            is_replicated: false,
+            member: Default::default(),
+        };
 
         let mut turn = ItemTurn::default();
         let is_due = |step: &u32| turn.is_due(&declaration, &config_at(*step), &is_up, STEP * *step);

@@ -159,6 +159,7 @@ impl NodeParts {
             Input::Declares(systems) => {
                 items.fitness.on_program_systems(base, &mut items.table, &items.assignment, systems);
                 replica.end_participation(base);
+                replica.publish_priority(base);
             }
             Input::Serves { system, fault } => {
                 items.fitness.on_system_report(base, &mut items.table, system, fault)
@@ -175,6 +176,11 @@ impl NodeParts {
             Input::CommandFailed { item, why } => {
                 if let Some(at) = base.cx.find_item(item) {
                     items.on_command_failed(base, at, why, now);
+                }
+            }
+            Input::TaskFailed { item, why } => {
+                if let Some(at) = base.cx.find_item(item) {
+                    items.on_task_failed(base, at, why, now);
                 }
             }
             Input::Resigned { item } => {
@@ -296,7 +302,7 @@ impl NodeParts {
         // The new config may have lost systems that a program which embeds flip has declared for
         // this server. Note those systems first, so that `restore_participation` can add them
         // again.
-        self.replica.note_participation();
+        self.replica.note_participation(&self.base.cx);
         let may_files_differ = self.replica.note_file();
         let (base, old) = (&mut self.base, &self.replica.adoption.wanted);
         let redefined = base.leases.update_definitions(&mut base.cx, old, &config);

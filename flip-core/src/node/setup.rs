@@ -301,7 +301,7 @@ impl NodeParts {
     pub(super) fn restore_catalog(&mut self, catalog: Catalog, mut local: LocalSettings) {
         let LowerLayers { cx, members, .. } = &mut self.base;
         cx.channel.addresses.seed_addresses = local.seed_addresses().to_vec();
-        cx.is_stateless = local.library.is_some_and(|library| !library.has_state_dir);
+        cx.is_stateless = local.is_stateless;
         members.removal.address_changed = local.has_moved();
         members.seeds = SeedDiscovery::start(cx, local.seeds.clone(), local.bootstrap().is_some());
 

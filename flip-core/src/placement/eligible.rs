@@ -133,7 +133,9 @@ impl<'a, S: EligibilitySource> SystemRules<'a, S> {
             members.retain(|server| self.ready[*server]);
         }
 
-        let stage = &|server| self.cluster.stage(server);
+        // An operator's system is placed alike, whether daemons or programs take part in it.
+        let is_declared = config.systems[system].is_declared();
+        let stage = &|server| if is_declared { self.cluster.stage(server) } else { MemberStage::Established };
         let task = match self.items_in_doubt(&homes) {
             Some(examined) => Task { config, system, members: &members, stage, homes, examined },
             None => Task { stage, ..Task::for_all_items(config, system, &members, homes) },

@@ -7,69 +7,49 @@ use std::fmt;
 
 use flip_core::Command;
 use flip_core::Input;
-use flip_core::catalog::MergeScope;
 use flip_core::internal::{ChangeOptions, CommandFailure, FailureKind};
 use tokio::sync::oneshot;
 
-use super::{Driver, EffectHandler};
+use super::Driver;
 
 impl Driver {
-    /// Passes a command to the node, and later its result to `reply`.
-    #[doc(hidden)]
+    /// Queues a command for the node. Its result goes to `reply`.
     pub fn submit<E: From<CommandFailure> + Send + 'static>(
         &mut self,
-        app: &mut impl EffectHandler,
         command: Command,
         reply: oneshot::Sender<Result<String, E>>,
     ) {
         let request = self.register_requester(reply);
-        self.deliver(app, Input::Command { request, command });
+        self.enqueue([Input::Command { request, command }]);
     }
 
     /// Like [`Driver::submit`], for a command with edits or a config file.
-    #[doc(hidden)]
     pub fn submit_change<E: From<CommandFailure> + Send + 'static>(
         &mut self,
-        app: &mut impl EffectHandler,
         command: Command,
         options: ChangeOptions,
         reply: oneshot::Sender<Result<String, E>>,
     ) {
         let request = self.register_requester(reply);
-        self.deliver(app, Input::Change { request, command, options });
+        self.enqueue([Input::Change { request, command, options }]);
     }
 
     /// Like [`Driver::submit`], for an operator's command for one item.
-    #[doc(hidden)]
     pub fn submit_item_command(
         &mut self,
-        app: &mut impl EffectHandler,
         item: String,
         action: flip_core::internal::ItemAction,
         reply: oneshot::Sender<Result<String, CommandFailure>>,
     ) {
         let request = self.register_requester(reply);
-        self.deliver(app, Input::ItemCommand { request, item, action });
-    }
-
-    /// Like [`Driver::submit`], for a command that carries a config file. The running config is
-    /// made equal to that file.
-    #[doc(hidden)]
-    pub fn replace_config(&mut self, app: &mut impl EffectHandler, command: Command, reply: CommandReply) {
-        let options = ChangeOptions { scope: MergeScope::Everything, ..ChangeOptions::default() };
-        self.submit_change(app, command, options, reply);
+        self.enqueue([Input::ItemCommand { request, item, action }]);
     }
 
     /// Makes the node go on without the voters that are silent, and later passes the result to
     /// `reply`.
-    #[doc(hidden)]
-    pub fn force_quorum(
-        &mut self,
-        app: &mut impl EffectHandler,
-        reply: oneshot::Sender<Result<String, CommandFailure>>,
-    ) {
+    pub fn force_quorum(&mut self, reply: oneshot::Sender<Result<String, CommandFailure>>) {
         let request = self.register_requester(reply);
-        self.deliver(app, Input::ForceQuorum { request });
+        self.enqueue([Input::ForceQuorum { request }]);
     }
 
     /// Returns the id under which the node answers a caller.

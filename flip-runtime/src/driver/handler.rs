@@ -19,7 +19,7 @@ pub trait EffectHandler: Send {
     /// Waits for the next event. It must be cancel safe.
     fn wait(&mut self) -> impl Future<Output = Self::Wakeup> + Send;
 
-    /// Handles an event, usually with [`Driver::deliver`].
+    /// Handles an event, usually with [`Driver::enqueue`] or [`Driver::deliver`].
     fn handle_wakeup(&mut self, driver: &mut Driver, wakeup: Self::Wakeup);
 
     /// Starts a hook. Returns its result as [`Self::handle_effect`] does.

@@ -26,15 +26,14 @@ pub(super) struct Shutdown {
 
 impl Driver {
     /// Makes the node hand over its items and leave.
-    #[doc(hidden)]
-    pub fn begin_leave(&mut self, app: &mut impl EffectHandler) {
+    pub fn begin_leave(&mut self) {
         let began_at = self.env.now();
         self.shutdown.get_or_insert(Shutdown {
             began_at,
             releasing: BTreeSet::new(),
             release_deadline: Time::ZERO,
         });
-        self.deliver(app, Input::Leave);
+        self.enqueue([Input::Leave]);
     }
 
     /// Returns the deadline for leaving; `None` if the node was not asked to leave.

@@ -11,6 +11,7 @@
 
 mod handler_errors;
 mod limit;
+pub(crate) mod queue;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

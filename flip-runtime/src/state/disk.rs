@@ -65,7 +65,9 @@ pub fn spawn_writer<Job: Send + 'static>(
     mut write: impl FnMut(Option<Job>) + Send + 'static,
 ) -> io::Result<mpsc::Sender<Job>> {
     let (sender, jobs) = mpsc::channel();
+    let log = crate::log::queue::LogQueue::current();
     std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        log.attach_thread();
         loop {
             match jobs.recv_timeout(idle_interval) {
                 Ok(job) => write(Some(job)),

@@ -69,10 +69,10 @@ impl Checks {
     /// Creates the checks of this config; those of kind `lua` are run by `scripts`.
     ///
     /// # Errors
-    /// One line, if the config has a check that this program cannot run.
+    /// One line, if a system of this server has a check that this program cannot run.
     pub fn new(config: Arc<Config>, scripts: Option<Arc<dyn Scripts>>) -> Result<Self, String> {
         let has_scripts = scripts.is_some();
-        for system in &config.systems {
+        for system in config.my().systems.iter().map(|system| &config.systems[*system]) {
             let mut checks = system.checks.iter().chain(system.items.iter().flat_map(|item| &item.checks));
             if let Some(what) = checks.find_map(|check| missing_feature(&check.kind, has_scripts)) {
                 return Err(format!("system `{}` has {what}", system.name));

@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use flip_core::config::ConfigProblem;
 
+use super::files::ReadError;
 use crate::net::udp::BindError;
 use crate::system::OpenError;
 
@@ -16,6 +17,10 @@ pub enum Error {
     File(String),
     /// The errors in the config, each with its place, and the warnings.
     Config(Vec<ConfigProblem>),
+    /// The server could not get into its cluster: a message for the operator.
+    Join(String),
+    /// The state dir cannot be used.
+    State(io::Error),
     /// Its UDP port could not be bound.
     Bind(BindError),
     /// Its TCP port could not be bound.
@@ -56,6 +61,15 @@ pub enum Error {
     Late,
 }
 
+impl From<ReadError> for Error {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::File(why) => Self::File(why),
+            ReadError::Config(problems) => Self::Config(problems),
+        }
+    }
+}
+
 /// Writes the problems of a config, with an empty line between them.
 pub(super) fn write_problems(f: &mut fmt::Formatter<'_>, problems: &[ConfigProblem]) -> fmt::Result {
     f.write_str(&problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n\n"))
@@ -68,7 +82,8 @@ impl fmt::Display for Error {
             Self::Bind(error) => error.fmt(f),
             Self::Listen { addr, .. } => write!(f, "cannot listen on {addr} (TCP)"),
             Self::Systems(error) => error.fmt(f),
-            Self::File(why) | Self::Checks(why) => f.write_str(why),
+            Self::File(why) | Self::Join(why) | Self::Checks(why) => f.write_str(why),
+            Self::State(error) => error.fmt(f),
             Self::Witness { addr, .. } => write!(
                 f,
                 "cannot open an ICMP socket to ping the witness {addr}; grant flip CAP_NET_RAW, or allow \

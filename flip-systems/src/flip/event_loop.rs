@@ -8,6 +8,9 @@
 //! - `handle_effect` and `store` carry out what the node asks for.
 //! - `end_turn` runs after each turn, before the loop waits again.
 //!
+//! It only queues inputs, and never takes the node's outputs by itself. So the agent of
+//! flip-cluster can own an `EventLoop`, and pass it the outputs that are not for a handler.
+//!
 //! The node names items and servers by their *position* in the current config. Systems use numbers
 //! that survive a change of the config, which `locate` and `position_of` translate.
 
@@ -19,7 +22,6 @@ mod requests;
 mod services;
 
 use std::collections::HashMap;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,6 +36,7 @@ use flip_core::{CheckFault, Neighbour, Node, Time};
 use flip_runtime::driver::{Driver, Exit};
 use flip_runtime::environment::{Host, HostSockets};
 use flip_runtime::internal::{EffectHandler, RestoredNode};
+use flip_runtime::state::StoreCallback;
 use tokio::sync::mpsc;
 
 use self::bus::BusOutput;
@@ -41,7 +44,7 @@ use self::hooks::{HookCompletion, RunningHook};
 use self::host_access::HostAccess;
 use super::handle::{LifecycleRequest, LoopInbox, LoopRequest};
 use super::metrics::Metrics;
-use super::{Error, NodeExit, Program, ProgramRequest, StoreCallback, inspection};
+use super::{Error, NodeExit, Program, ProgramRequest, inspection};
 use crate::check::Checks;
 use crate::flip::notify::{Notifier, PreparationUpdate};
 use crate::flip::registry::Registry;
@@ -61,7 +64,8 @@ pub(super) const MAX_ITEMS_ON_LOOP: usize = 1024;
 ///
 /// An `item: ItemRef` here has the system's own numbers. It is translated to a position only when
 /// it is handled, because the config may change in between.
-pub(super) enum Wakeup {
+#[doc(hidden)]
+pub enum Wakeup {
     /// A handle has asked the node to leave or to abort.
     Lifecycle(LifecycleRequest),
     HookDone(HookCompletion),
@@ -126,7 +130,7 @@ pub(super) struct EventLoopSetup {
 }
 
 /// Everything that serves a running node. The node itself belongs to the `Driver`.
-pub(super) struct EventLoop {
+pub struct EventLoop {
     config: Arc<Config>,
     /// The handlers for systems that are opened later.
     registry: Registry,
@@ -154,7 +158,7 @@ pub(super) struct EventLoop {
     cached_status: Option<(Time, Arc<Status>)>,
     /// The processes of `flip run`, whose commands run only while their item is on this server.
     commands: CommandRegistry,
-    /// True once [`Program::commands_run`] has been called.
+    /// True once the state dir knows that commands run under a lease.
     leased_commands_reported: bool,
     /// The error of the witness's socket, if that has ended the loop.
     witness_error: Option<std::io::Error>,
@@ -195,23 +199,12 @@ impl EventLoop {
         }
     }
 
-    /// Runs until the node has left.
-    ///
-    /// The body of an `async fn` is compiled by the crate that polls it. Behind this box, a program
-    /// that embeds a node does not compile the loop again at each of its builds.
-    pub(super) fn run(
-        self,
+    /// Looks for the items that an earlier run has left, and creates the node with its driver.
+    pub(super) async fn restore(
+        &mut self,
         restored: RestoredNode,
         sockets: HostSockets,
-    ) -> Pin<Box<dyn Future<Output = Result<NodeExit, Error>> + Send>> {
-        Box::pin(self.restore_and_drive(restored, sockets))
-    }
-
-    async fn restore_and_drive(
-        mut self,
-        restored: RestoredNode,
-        sockets: HostSockets,
-    ) -> Result<NodeExit, Error> {
+    ) -> Result<Driver, Error> {
         let RestoredNode { mut setup, store } = restored;
         let observed = self.systems.observe().await.map_err(Error::Observe)?;
         // Items that are here before any hook has run were left by an earlier run.
@@ -233,18 +226,32 @@ impl EventLoop {
         tokio::spawn(own_address::watch(self.config.my().addr.ip(), self.own_address_sender.clone()));
 
         self.inbox.set_running();
-        match driver.drive(&mut self).await.map_err(wait_error)? {
-            Exit::Aborted => match self.witness_error {
-                Some(error) => Err(wait_error(error)),
-                None => Ok(NodeExit::Aborted),
-            },
+        Ok(driver)
+    }
+
+    /// Ends the work of a node whose driver has stopped, and returns how it has ended.
+    ///
+    /// # Errors
+    /// If the node has neither left in time, nor was aborted by request.
+    pub async fn finish(self, exit: Exit) -> Result<NodeExit, Error> {
+        match exit {
+            Exit::Aborted => self.witness_error.map_or(Ok(NodeExit::Aborted), |error| Err(wait_error(error))),
             Exit::Late => Err(Error::Late),
             Exit::Duplicate(other) => Err(Error::Refused { id: self.config.my().id.clone(), other }),
-            Exit::Left | Exit::Forgotten => {
+            Exit::Left => {
                 self.finish_leaving().await;
                 Ok(NodeExit::Left)
             }
         }
+    }
+
+    /// Makes the node hand over its items and leave.
+    pub fn begin_leave(&mut self, driver: &mut Driver) {
+        self.systems.announce_shutdown();
+        // The other servers must receive the announcement of the shutdown before they take over any
+        // item.
+        self.flush_bus(driver);
+        driver.begin_leave();
     }
 
     /// Waits for the `notify` programs and for the embedding program, after the node has left.
@@ -298,18 +305,12 @@ impl EffectHandler for EventLoop {
             // This is the initial value of the channel, which no handle requests.
             Wakeup::Lifecycle(LifecycleRequest::Run) => {}
             Wakeup::Lifecycle(LifecycleRequest::Abort) => driver.abort(),
-            Wakeup::Lifecycle(LifecycleRequest::Leave) => {
-                self.systems.announce_shutdown();
-                // The other servers must receive the announcement of the shutdown before they take
-                // over any item.
-                self.flush_bus(driver);
-                driver.begin_leave(self);
-            }
+            Wakeup::Lifecycle(LifecycleRequest::Leave) => self.begin_leave(driver),
             Wakeup::HookDone(completion) => self.handle_hook_results(driver, completion),
-            Wakeup::CheckDone { id, result } => driver.deliver(self, Input::Checked { id, result }),
-            Wakeup::Observed { id, present } => driver.deliver(self, Input::Monitored { item: id, present }),
+            Wakeup::CheckDone { id, result } => driver.enqueue([Input::Checked { id, result }]),
+            Wakeup::Observed { id, present } => driver.enqueue([Input::Monitored { item: id, present }]),
             Wakeup::ResourcesProbed { id, copies } => {
-                driver.deliver(self, Input::ResourcesProbed { item: id, copies })
+                driver.enqueue([Input::ResourcesProbed { item: id, copies }])
             }
             Wakeup::UnitExited(item) => {
                 if let Some(item) = self.systems.locate(item) {
@@ -317,12 +318,10 @@ impl EffectHandler for EventLoop {
                 }
             }
             Wakeup::ServiceSeen(look) => self.on_service_seen(driver, look),
-            Wakeup::HostInspected { id, findings } => {
-                driver.deliver(self, Input::HostInspected { id, findings })
-            }
+            Wakeup::HostInspected { id, findings } => driver.enqueue([Input::HostInspected { id, findings }]),
             Wakeup::Drift { item, present } => {
                 if let Some(item) = self.systems.locate(item) {
-                    driver.deliver(self, Input::Observed { item, present });
+                    driver.enqueue([Input::Observed { item, present }]);
                 }
             }
             Wakeup::Report { item, report } => {
@@ -332,24 +331,24 @@ impl EffectHandler for EventLoop {
             }
             Wakeup::Preflight { item, result } => {
                 if let Some(item) = self.systems.locate(item) {
-                    driver.deliver(self, Input::Preflight { item, result });
+                    driver.enqueue([Input::Preflight { item, result }]);
                 }
             }
             Wakeup::Preparing(PreparationUpdate { item, is_preparing }) => {
-                driver.deliver(self, Input::Preparing { item, runs: is_preparing });
+                driver.enqueue([Input::Preparing { item, runs: is_preparing }]);
             }
             Wakeup::Probing(item) => {
                 if let Some(item) = self.systems.locate(item) {
-                    driver.deliver(self, Input::Probing { item });
+                    driver.enqueue([Input::Probing { item }]);
                 }
             }
             Wakeup::Bus(output) => self.forward_bus_output(driver, output),
-            Wakeup::WitnessReply(Ok(nonce)) => driver.deliver(self, Input::WitnessAnswered { nonce }),
+            Wakeup::WitnessReply(Ok(nonce)) => driver.enqueue([Input::WitnessAnswered { nonce }]),
             Wakeup::WitnessReply(Err(error)) => {
                 self.witness_error = Some(error);
                 driver.abort();
             }
-            Wakeup::OwnAddress { present } => driver.deliver(self, Input::OwnAddress { present }),
+            Wakeup::OwnAddress { present } => driver.enqueue([Input::OwnAddress { present }]),
             Wakeup::Request(request) => request(self, driver),
         }
     }
@@ -394,20 +393,7 @@ impl EffectHandler for EventLoop {
 
     /// Passes a write to the embedding program. The driver calls this only without a state dir.
     fn store(&mut self, _: &Node, write: StateWrite, done: StoreCallback) {
-        match write {
-            StateWrite::Generation(generation) => self.program.store_generation(generation),
-            StateWrite::LongestLease(lease) => self.program.store_lease(lease),
-            StateWrite::Keys(keys) => self.program.store_keys(&keys),
-            StateWrite::Flags(flags) => self.program.store_marks(&flags),
-            StateWrite::Catalog { bytes, whole, .. } => self.program.store_catalog(bytes, whole, done),
-            // `Program` has no method to store the config file that was merged last. So at each
-            // start, the node merges its file as a server without stored state does.
-            StateWrite::LoadedFile(_) => {}
-            // Nor has it one for bans and former definitions, which then end with the process, or
-            // for times to stop, of which a restart then knows those of its config.
-            StateWrite::Bans(_) | StateWrite::Definitions(_) | StateWrite::LongestStop(_) => {}
-            StateWrite::VoterState(bytes) => self.program.store_voter_state(bytes, done),
-        }
+        self.program.store(write, done);
     }
 
     fn end_turn(&mut self, driver: &mut Driver) -> Option<Time> {
@@ -423,10 +409,6 @@ impl EffectHandler for EventLoop {
         }
         self.program.turn(&driver.node, clock::now());
 
-        // With a state dir, the driver reports this itself.
-        if driver.store().is_none() {
-            driver.report(HostState::LeaseStored(self.program.remembers_leases()));
-        }
         driver.report(HostState::Fenced(self.systems.is_fenced()));
 
         // The loop wakes at this time for the embedding program, even if the node is idle.
@@ -452,14 +434,13 @@ impl EventLoop {
         // Such commands may outlive a crash of this process, so the next run has to know of them.
         if has_leased_commands && !self.leased_commands_reported {
             self.leased_commands_reported = true;
-            match driver.store() {
-                Some(store) => store.record_commands_running(),
-                None => self.program.commands_run(),
+            if let Some(store) = driver.store() {
+                store.record_commands_running();
             }
         }
 
         for (item, why) in self.commands.take_failures() {
-            driver.deliver(self, Input::CommandFailed { item, why });
+            driver.enqueue([Input::CommandFailed { item, why }]);
         }
     }
 
@@ -474,6 +455,9 @@ impl EventLoop {
             SystemReport::SameMac(with) => Input::SameMac { item, with },
             SystemReport::HostHas(found) => Input::HostHas { item, found },
             SystemReport::Conflict { with, give_up } => Input::Conflict { item, with, give_up },
+            SystemReport::TaskFailed(why) => {
+                Input::TaskFailed { item: self.config.systems[item.system].items[item.item].id, why }
+            }
             SystemReport::Looked(responder) => {
                 let answered = responder.map(|host| Neighbour {
                     server: host.server.and_then(|number| self.systems.position_of(number)),
@@ -482,7 +466,7 @@ impl EventLoop {
                 Input::Probed { item, answered }
             }
         };
-        driver.deliver(self, input);
+        driver.enqueue([input]);
     }
 
     /// Switches everything that uses positions to another config, before the next output.
@@ -540,7 +524,7 @@ fn open_new_witness(addr: std::net::IpAddr) -> Option<Witness> {
 }
 
 /// Wraps an error from waiting for events, after which the loop cannot continue.
-fn wait_error(source: std::io::Error) -> Error {
+pub(super) fn wait_error(source: std::io::Error) -> Error {
     Error::Kernel { doing: "wait for events", source }
 }
 

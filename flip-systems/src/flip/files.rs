@@ -8,6 +8,7 @@
 //! where to find the cluster; the rest comes from the catalog. A *native* handler is one that the
 //! embedding program has registered in Rust, so its name in a config is not that of a script.
 
+mod joining;
 mod load;
 mod merged;
 mod reload;
@@ -26,6 +27,7 @@ use flip_runtime::internal::source_address;
 use flip_runtime::text_file;
 use serde_json::{Map, Value};
 
+pub use self::joining::{NewClusterFault, bind_while_waiting, is_local};
 #[doc(hidden)]
 pub use self::merged::{MergeError, file_text, local_keys, stored_catalog};
 pub use self::reload::ConfigReload;
@@ -125,6 +127,8 @@ pub struct ConfigFiles {
     dir: PathBuf,
     reader: ConfigReader,
     text: String,
+    /// None if that is `text`.
+    shared_text: Option<String>,
     origin: TextOrigin,
     id: Option<String>,
     /// True if this host is none of the servers, and `id` is that of the first one.
@@ -147,6 +151,8 @@ enum TextOrigin {
     Converted,
     /// It is the cluster's config with the changes of the file.
     Merged,
+    /// A program has set some of its keys.
+    Overridden,
 }
 
 /// Leaves out the text, which may contain the cluster's key.
@@ -166,6 +172,7 @@ impl ConfigFiles {
             TextOrigin::File => path.to_string(),
             TextOrigin::Converted => format!("{path}, as converted by `flip import`"),
             TextOrigin::Merged => format!("{path}, merged into the running config"),
+            TextOrigin::Overridden => format!("{path}, with the settings of the builder"),
         }
     }
 
@@ -193,6 +200,24 @@ impl ConfigFiles {
     #[must_use]
     pub fn text(&self) -> &str {
         &self.text
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns the text as all servers have it, before it was adapted to one that it does not list.
+    pub(super) fn shared_text(&self) -> &str {
+        self.shared_text.as_deref().unwrap_or(&self.text)
+    }
+
+    /// Sets keys at the top level. A text that is no JSON object is left for the parser to report.
+    pub(super) fn override_keys(&mut self, keys: &Map<String, Value>) {
+        if let Some(Value::Object(mut root)) = config::to_json(&self.text).filter(|_| !keys.is_empty()) {
+            root.extend(keys.clone());
+            self.text = file_text(&root.into());
+            self.origin = TextOrigin::Overridden;
+        }
     }
 
     fn resolve_path(&self, path: &str) -> PathBuf {
@@ -301,7 +326,9 @@ pub fn open(
     // regular file is compared, because a pipe can be read only once.
     let is_converted = path.is_file() && self::read_text(path).is_ok_and(|raw| raw != text);
 
-    let text = text_for_server(text, server_id.as_deref(), &host_name).map_err(ReadError::File)?;
+    let shared_text = text;
+    let text =
+        text_for_server(shared_text.clone(), server_id.as_deref(), &host_name).map_err(ReadError::File)?;
     let native_handlers: Vec<_> = registry.known().map(str::to_owned).collect();
     Ok(ConfigFiles {
         path: path.to_owned(),
@@ -314,6 +341,7 @@ pub fn open(
         host_name,
         script_names: script_names(&text, &native_handlers),
         native_handlers,
+        shared_text: (shared_text != text).then_some(shared_text),
         text,
         key: None,
     })

@@ -32,8 +32,6 @@ pub const EVENT_QUEUE_CAPACITY: usize = 1024;
 
 /// A running node, for code that queries, controls or stops it. Clones refer to the same node;
 /// dropping all of them has no effect.
-///
-/// Scripts of an [`Engine`](crate::lua::Engine) can use one as their [`Host`](crate::lua::Host).
 #[derive(Clone, Debug)]
 pub struct Handle {
     config: Arc<RwLock<Arc<Config>>>,
@@ -42,6 +40,7 @@ pub struct Handle {
     /// Weak, so that the channel closes when the node ends, even if handles remain.
     events: broadcast::WeakSender<NodeEvent>,
     history: HistoryReader,
+    ended: watch::Receiver<()>,
     /// True once the loop has started. Until then, `script_host` fails the commands of scripts,
     /// because the start itself waits for scripts.
     pub(super) is_running: Arc<AtomicBool>,
@@ -59,6 +58,7 @@ impl Handle {
 
     /// Returns whether the node's event loop is responsive: true once it has handled a ping, and
     /// false if the node has ended. If the node does not run yet, this waits for it.
+    #[doc(hidden)]
     pub async fn is_responsive(&self) -> bool {
         self.request(|_, _| ()).await.is_some()
     }
@@ -70,13 +70,6 @@ impl Handle {
         self.request_lifecycle(LifecycleRequest::Leave);
     }
 
-    /// Returns false. A node that `forget_after` has removed no longer stops, and joins again by
-    /// itself.
-    #[must_use]
-    pub const fn was_forgotten(&self) -> bool {
-        false
-    }
-
     /// Stops the node at once, as if the machine had lost power: no leave message, and no `down`
     /// hooks. Its running hooks and its systems are dropped. The other servers notice and take
     /// over.
@@ -84,9 +77,10 @@ impl Handle {
         self.request_lifecycle(LifecycleRequest::Abort);
     }
 
-    /// Waits until the node has ended.
+    /// Waits until the node has ended. Its ports are free then.
     pub async fn ended(&self) {
-        self.requests.closed().await;
+        // Nothing is ever sent, so this returns when the sender is dropped.
+        let _ = self.ended.clone().changed().await;
     }
 
     /// Asks the loop to leave or to abort. A request to leave never replaces one to abort.
@@ -134,7 +128,7 @@ pub(super) type LoopRequest = Box<dyn FnOnce(&mut EventLoop, &mut Driver) + Send
 
 /// The requested state of the node. The order matters: each variant overrides those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum LifecycleRequest {
+pub enum LifecycleRequest {
     Run,
     Leave,
     Abort,
@@ -163,8 +157,9 @@ impl LoopInbox {
     }
 }
 
-/// Creates a handle, and the loop's end of its channels.
-pub(super) fn channel(config: Arc<Config>) -> (Handle, LoopInbox) {
+/// Creates a handle, and the loop's end of its channels. The node counts as ended when the sender
+/// of `ended` is dropped.
+pub(super) fn channel(config: Arc<Config>, ended: watch::Receiver<()>) -> (Handle, LoopInbox) {
     let (request_sender, requests) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
     let (lifecycle_sender, lifecycle) = watch::channel(LifecycleRequest::Run);
     let (history, reader) = history::channel();
@@ -184,6 +179,7 @@ pub(super) fn channel(config: Arc<Config>) -> (Handle, LoopInbox) {
         lifecycle: lifecycle_sender,
         events: inbox.events.downgrade(),
         history: reader,
+        ended,
         is_running: Arc::clone(&inbox.is_running),
         initial_status: Arc::default(),
     };

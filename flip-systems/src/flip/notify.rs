@@ -59,7 +59,7 @@ impl Default for Notifier {
 }
 
 /// Reports that the program of an item has started or finished preparing this server.
-pub(crate) struct PreparationUpdate {
+pub struct PreparationUpdate {
     pub(crate) item: ItemId,
     pub(crate) is_preparing: bool,
 }

@@ -5,15 +5,17 @@
 //! `Systems` asks the registry whenever it opens a system. Programs named by a path come first,
 //! then a registered handler, then a script of that name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use flip_core::config::{Config, HANDLERS, RUN_HANDLERS, System as SystemSpec};
+use flip_runtime::internal::catch_panic;
 
 use crate::linux::mark::HostMark;
 use crate::lua::{Engine, LuaPost, LuaSystem, ServiceSystem};
 use crate::run::RunSystem;
 use crate::system::bus::Bus;
+use crate::system::guest::{GuestPost, GuestSystem};
 use crate::system::memory::Memory;
 use crate::system::post::{Post, SystemPostHook};
 use crate::system::program_hooks::ProgramSystem;
@@ -24,7 +26,13 @@ use crate::system::{Drift, Handler, OpenError, OpenedSystems, Reporter, System, 
 
 /// The handlers that a config may name.
 pub struct Registry {
-    pub(super) handlers: Vec<Box<dyn Handler>>,
+    handlers: Vec<Box<dyn Handler>>,
+    /// The names under `alive` of the handlers that the program has registered.
+    guests: BTreeSet<String>,
+    /// The runtime for their hooks; none for the one that opens the systems.
+    pub(super) guest_runtime: Option<tokio::runtime::Handle>,
+    /// The systems of the config's file, whose items keep the positions that they have there.
+    pub(super) file_systems: Vec<SystemSpec>,
     /// Its scripts are handlers as well, unless another one has the name.
     lua: Option<Arc<Engine>>,
     posts: BTreeMap<String, Arc<dyn Post>>,
@@ -34,30 +42,44 @@ pub struct Registry {
 }
 
 impl Default for Registry {
-    /// Returns a registry with the handlers that flip has ([`HANDLERS`]).
+    /// Returns a registry with the handlers that flip has.
     fn default() -> Self {
+        let (alive, down) = (RUN_HANDLERS.0.to_owned(), RUN_HANDLERS.1.to_owned());
+        let factory = |_: &SystemAssignment<'_>, _: &Arc<Drift>| RunSystem::default();
         let handlers: Vec<Box<dyn Handler>> = vec![
             #[cfg(feature = "ip")]
             Box::new(crate::ip::Ip),
             Box::new(Memory::default()),
+            Box::new(FnHandler { alive, down, factory }),
         ];
-        let mut registry = Self { handlers, lua: None, posts: BTreeMap::new(), mark: None };
-        let (run_up, run_down) = RUN_HANDLERS;
-        registry.register_with(run_up, run_down, |_| RunSystem::default());
-        registry
+
+        Self {
+            handlers,
+            guests: BTreeSet::new(),
+            guest_runtime: None,
+            file_systems: Vec::new(),
+            lua: None,
+            posts: BTreeMap::new(),
+            mark: None,
+        }
     }
 }
 
 impl Registry {
     /// Adds a handler. It replaces one with the same name under `alive`.
+    #[doc(hidden)]
     pub fn register(&mut self, handler: impl Handler + 'static) {
         self.handlers.retain(|known| known.alive() != handler.alive());
+        self.guests.insert(handler.alive().to_owned());
         self.handlers.push(Box::new(handler));
     }
 
-    /// Adds a handler that creates each system with a function. It is for systems that share
-    /// nothing, leave nothing behind across a restart, and cannot fail to open. It replaces one
-    /// with the same name under `alive`.
+    /// Adds a handler for the names `alive` and `down`. It replaces one with the same name under
+    /// `alive`.
+    ///
+    /// `make` creates a system at the start, and another instance whenever items are added. The
+    /// node waits for it, so it must not block. If it panics, the start fails, or the new items go
+    /// to other servers.
     pub fn register_with<S: System + 'static>(
         &mut self,
         alive: &str,
@@ -76,8 +98,8 @@ impl Registry {
     /// `<name>_up` and `<name>_down` are its handlers.
     ///
     /// `down` completes when the future is dropped. A task that ends by itself, or panics, is
-    /// started again after a pause ([`tasks::RESTART_DELAY`](crate::system::tasks::RESTART_DELAY)).
-    /// All run on the runtime of the node, so they must not block.
+    /// started again after a second. After three panics, or the system's `fall`, another server
+    /// gets the item.
     pub fn register_tasks<F: Future<Output = ()> + Send + 'static>(
         &mut self,
         name: &str,
@@ -88,22 +110,26 @@ impl Registry {
     }
 
     /// Uses the scripts of this engine for names that no handler has.
+    #[doc(hidden)]
     pub fn scripts(&mut self, engine: Arc<Engine>) {
         self.lua = Some(engine);
     }
 
     /// Adds the implementation of a name under `post`.
+    #[doc(hidden)]
     pub fn register_post(&mut self, name: &str, post: impl Post + 'static) {
         self.posts.insert(name.to_owned(), Arc::new(post));
     }
 
     /// Returns the names that may stand under `alive` and `down`, in pairs.
+    #[doc(hidden)]
     pub fn names(&self) -> impl Iterator<Item = (&str, &str)> {
         self.handlers.iter().map(|handler| (handler.alive(), handler.down()))
     }
 
     /// Returns all names that a config may use because this program registered them. It excludes
     /// scripts, and flip's own handlers, which the validation of a config already knows.
+    #[doc(hidden)]
     pub fn known(&self) -> impl Iterator<Item = &str> {
         let custom = self.names().filter(|pair| !HANDLERS.contains(pair));
         custom.flat_map(|(alive, down)| [alive, down]).chain(self.posts.keys().map(String::as_str))
@@ -169,6 +195,37 @@ impl Registry {
 
         let opened = opened.map_err(|name| unknown_script(system, key, name))?;
         Ok(Arc::new(opened.reporting_to(drift, assigned)))
+    }
+
+    /// Returns whether the program has registered the handler of a system.
+    pub(super) fn is_guest(&self, system: &SystemSpec) -> bool {
+        self.guests.contains(&system.alive)
+    }
+
+    fn guest_runtime(&self) -> tokio::runtime::Handle {
+        self.guest_runtime.clone().unwrap_or_else(tokio::runtime::Handle::current)
+    }
+
+    /// Opens systems by the handler at this position.
+    pub(super) fn open(
+        &self,
+        handler: usize,
+        systems: &[SystemAssignment<'_>],
+        drift: &Arc<Drift>,
+        bus: &Arc<Bus>,
+    ) -> Result<OpenedSystems, OpenError> {
+        let open = || self.handlers[handler].open(systems, drift, bus);
+        let Some(first) = systems.first().filter(|first| self.is_guest(first.system)) else { return open() };
+
+        let runtime = self.guest_runtime();
+        let _runtime = runtime.enter();
+        let system = first.system.name.clone();
+        let mut opened = catch_panic(open).map_err(|message| OpenError::Panicked { system, message })??;
+
+        for system in &mut opened.systems {
+            *system = Arc::new(GuestSystem::new(Arc::clone(system), runtime.clone()));
+        }
+        Ok(opened)
     }
 
     /// Returns the position of a system's handler.
@@ -248,7 +305,7 @@ impl Registry {
     /// Returns the implementation of a name under `post`.
     fn find_post(&self, name: &str) -> Option<Arc<dyn Post>> {
         if let Some(registered) = self.posts.get(name) {
-            return Some(Arc::clone(registered));
+            return Some(Arc::new(GuestPost { post: Arc::clone(registered), runtime: self.guest_runtime() }));
         }
 
         let script = LuaPost::new(self.lua.as_ref()?, name)?;

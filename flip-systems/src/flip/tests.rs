@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use flip_core::config::{Config, ConfigOverrides, ConfigSource};
 use flip_core::event::Event;
-use flip_core::internal::stored::StoredKeys;
 use flip_core::{Node, Time};
 use flip_lab::local::free_port;
 use tokio::sync::broadcast::error::RecvError;
@@ -21,10 +20,7 @@ const LONG: Duration = Duration::from_secs(30);
 
 impl Handle {
     async fn adopt(&self, config: Config) {
-        self.request(move |event_loop, driver| {
-            driver.deliver(event_loop, flip_core::Input::Config(Arc::new(config)))
-        })
-        .await;
+        self.request(move |_, driver| driver.enqueue([flip_core::Input::Config(Arc::new(config))])).await;
     }
 }
 
@@ -39,6 +35,12 @@ fn alone(memory: &Memory) -> Builder {
     let source = ConfigSource { file: "test", text: &text.to_string() };
     let overrides = ConfigOverrides { id: Some("a"), ..ConfigOverrides::default() };
     Flip::from_text(&source, &overrides, registry).unwrap().0
+}
+
+fn with_fixed_config(config: &Arc<Config>, memory: &Memory) -> Builder {
+    let mut registry = Registry::default();
+    registry.register(memory.clone());
+    Flip::builder(Arc::clone(config)).registry(registry)
 }
 
 fn on_runtime(test: impl Future<Output = ()>) {
@@ -89,16 +91,7 @@ fn an_aborted_or_dropped_node_releases_no_item_and_frees_its_ports() {
         let builder = alone(&memory);
         let config = builder.handle().config();
         for drop_it in [false, true] {
-            // A task closes the TCP port, so this may take a moment.
-            let flip = loop {
-                let mut registry = Registry::default();
-                registry.register(memory.clone());
-                match Flip::builder(Arc::clone(&config)).registry(registry).start().await {
-                    Ok(flip) => break flip,
-                    Err(Error::Listen { .. }) => tokio::task::yield_now().await,
-                    Err(error) => panic!("{error}"),
-                }
-            };
+            let flip = with_fixed_config(&config, &memory).start().await.unwrap();
             let node = flip.handle();
             let mut events = node.events();
             let run = tokio::spawn(flip.run());
@@ -131,7 +124,8 @@ fn a_program_is_notified_of_events_turns_and_the_end() {
     #[derive(Default)]
     struct ProgramCalls {
         started: Vec<u64>,
-        turns: u64,
+        /// As of the last turn.
+        generation: u64,
         left: bool,
     }
     struct RecordingProgram(Arc<Mutex<ProgramCalls>>);
@@ -143,17 +137,15 @@ fn a_program_is_notified_of_events_turns_and_the_end() {
             }
         }
         fn turn(&mut self, node: &Node, _: Time) {
-            assert_eq!(node.generation(), 77);
-            self.0.lock().unwrap().turns += 1;
+            self.0.lock().unwrap().generation = node.generation();
         }
-        fn store_keys(&mut self, _: &StoredKeys) {}
         fn left(&mut self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
             Box::pin(async { self.0.lock().unwrap().left = true })
         }
     }
     on_runtime(async {
         let seen = Arc::new(Mutex::new(ProgramCalls::default()));
-        let builder = alone(&Memory::default()).generation(77).program(RecordingProgram(Arc::clone(&seen)));
+        let builder = alone(&Memory::default()).program(RecordingProgram(Arc::clone(&seen)));
         let flip = builder.start().await.unwrap();
         let node = flip.handle();
         let mut events = node.events();
@@ -164,8 +156,8 @@ fn a_program_is_notified_of_events_turns_and_the_end() {
         let (end, ()) = tokio::join!(flip.run(), leave);
         assert_eq!(end.unwrap(), NodeExit::Left);
         let seen = seen.lock().unwrap();
-        assert_eq!(seen.started, [77]);
-        assert!(seen.turns > 0 && seen.left);
+        assert_eq!(seen.started, [seen.generation]);
+        assert!(seen.left);
     });
 }
 
@@ -337,7 +329,7 @@ fn a_task_has_a_fencing_token_only_under_a_lease() {
                 "servers": {"a": {"ip": "127.0.0.1", "port": free_port(), "systems": ["job"]}},
                 "cluster": {"system": {"job": {"data": ["x"], "isolated": isolated}}},
             });
-            let builder = Flip::node("a", &text.to_string(), registry).unwrap().editable().unwrap();
+            let builder = Flip::node("a", &text.to_string(), registry).unwrap();
             let node = builder.spawn().await.unwrap();
             assert_eq!(token.recv().await.unwrap().is_some(), has_token, "{isolated}");
             node.leave();
@@ -362,7 +354,6 @@ fn a_file_may_name_what_the_program_registered_and_scripts() {
         let mut registry = Registry::default();
         registry.register_tasks("job", |_| std::future::pending());
         let (builder, _) = Flip::from_file(&path, Some("a"), registry).unwrap();
-        assert!(builder.engine().is_some());
         let handle = builder.handle();
         let mut events = handle.events();
         let node = builder.spawn().await.unwrap();
@@ -387,7 +378,7 @@ fn a_node_that_runs_takes_another_config() {
     use flip_core::event::ItemState;
     on_runtime(async {
         let memory = Memory::default();
-        let flip = alone(&memory).start().await.unwrap();
+        let flip = with_fixed_config(&alone(&memory).handle().config(), &memory).start().await.unwrap();
         let node = flip.handle();
         let mut events = node.events();
         let run = tokio::spawn(flip.run());

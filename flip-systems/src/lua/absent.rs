@@ -1,5 +1,5 @@
-//! Replaces the module of scripts if the feature `lua` is off: there is no engine, and a config
-//! that names a script is refused.
+//! Replaces the module of scripts if the feature `lua` is off: there is no engine, and a system
+//! that needs a script cannot be opened.
 //!
 //! Each item here mirrors one of the real module, so that the callers need no `cfg`. Most types
 //! contain an `Infallible`, so no value of them exists and their methods can never run.
@@ -146,8 +146,9 @@ pub(crate) mod script {
         Vec::new()
     }
 
-    pub fn find(_: &Path, name: &str) -> Result<Option<Script>, String> {
-        Err(format!("cannot load the Lua script {name}: this program was built without the `lua` feature"))
+    #[expect(clippy::unnecessary_wraps, reason = "it stands in for a function")]
+    pub const fn find(_: &Path, _: &str) -> Result<Option<Script>, String> {
+        Ok(None)
     }
 }
 

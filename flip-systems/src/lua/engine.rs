@@ -214,7 +214,9 @@ impl Engine {
     /// When threads cannot be started.
     pub fn new(setup: EngineSetup) -> std::io::Result<Self> {
         let threads = std::thread::available_parallelism().map_or(2, usize::from).clamp(2, 16);
+        let log = flip_runtime::internal::LogQueue::current();
         let runtime = Builder::new_multi_thread()
+            .on_thread_start(move || log.attach_thread())
             .worker_threads(threads)
             .thread_name("flip-lua")
             .enable_all()

@@ -41,6 +41,8 @@ pub enum SystemReport {
     /// The result of a probe ([`System::look`]): the host that has answered for the item, if any.
     /// A host that answers for an item which is here may also be reported without a probe.
     Looked(Option<RespondingHost>),
+    /// The task of the item has failed, and starts again by itself.
+    TaskFailed(String),
 }
 
 /// A member that answers for an item on the network.
@@ -82,6 +84,7 @@ enum SystemReportKind {
     HostHas,
     Conflict,
     ProbeResult,
+    TaskFailed,
 }
 
 impl Drift {
@@ -108,6 +111,7 @@ impl Drift {
             SystemReport::HostHas(_) => SystemReportKind::HostHas,
             SystemReport::Conflict { .. } => SystemReportKind::Conflict,
             SystemReport::Looked(_) => SystemReportKind::ProbeResult,
+            SystemReport::TaskFailed(_) => SystemReportKind::TaskFailed,
         };
         lock(&self.reports).insert((item, kind), report);
         self.report_ready.notify_one();

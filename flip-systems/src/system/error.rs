@@ -2,6 +2,8 @@
 
 use std::{fmt, io};
 
+use super::guest::panic_error;
+
 /// The reason why the systems could not be opened.
 #[derive(Debug)]
 pub enum OpenError {
@@ -45,6 +47,13 @@ pub enum OpenError {
         /// The expected and the actual value.
         what: String,
     },
+    /// The program's function that creates the system has panicked.
+    Panicked {
+        /// Name of the system.
+        system: String,
+        /// The message of the panic.
+        message: String,
+    },
     /// This process lacks a capability that the system needs. Nothing was changed.
     Capability {
         /// The missing capability.
@@ -64,7 +73,11 @@ impl fmt::Display for OpenError {
         match self {
             Self::UnknownHandler { system, key, name, known } => {
                 let known = known.join(", ");
-                write!(f, "system {system}: unknown handler {name:?} under {key:?}; available: {known}")
+                write!(f, "system {system}: unknown handler {name:?} under {key:?}; available: {known}")?;
+                if cfg!(feature = "lua") {
+                    return Ok(());
+                }
+                f.write_str("; addresses need the crate's feature `ip`, and scripts its feature `lua`")
             }
             Self::Mismatch { system, alive, down, expected } => write!(
                 f,
@@ -73,6 +86,9 @@ impl fmt::Display for OpenError {
             ),
             Self::Item { system, item, what } => write!(f, "system {system}: item {item:?}: expected {what}"),
             Self::Setting { system, key, what } => write!(f, "system {system}: config.{key}: {what}"),
+            Self::Panicked { system, message } => {
+                write!(f, "system {system}: its creation {}", panic_error(message))
+            }
             Self::Capability { missing } => write!(f, "{}", capability_missing(missing)),
             Self::Kernel { doing, source: _ } => write!(f, "cannot {doing}"),
         }

@@ -1,16 +1,18 @@
 //! The interface between a node and the resources that it manages.
 //!
-//! A [`System`] brings items of one kind up and down on this server; these calls are the *hooks*. A
-//! [`Handler`] creates the systems that a config names. Systems report changes that no hook made
-//! through [`Drift`].
+//! A [`System`] brings items of one kind up and down on this server; these calls are the *hooks*.
 //!
 //! "Here" means on this server.
 
+#[doc(hidden)]
 pub mod bus;
 pub(crate) mod delay;
 mod drift;
 mod error;
+pub(crate) mod guest;
+#[doc(hidden)]
 pub mod memory;
+#[doc(hidden)]
 pub mod post;
 pub(crate) mod program_hooks;
 pub mod tasks;
@@ -21,13 +23,16 @@ pub(crate) mod via;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use flip_core::Lifetime;
+#[doc(inline)]
+pub use flip_core::Lifetime;
 use flip_core::config::Config;
 use flip_core::event::Reason;
 use tokio::sync::Notify;
 
+#[doc(hidden)]
 pub use self::bus::{Bus, BusMessage, TakeoverCheckResult};
 pub(crate) use self::drift::Reporter;
+#[doc(hidden)]
 pub use self::drift::{Drift, RespondingHost, SystemReport};
 pub use self::error::OpenError;
 pub(crate) use self::error::capability_missing;
@@ -63,9 +68,13 @@ pub struct Context {
 }
 
 /// The implementation of one system of the config on this server. Its methods identify an item by
-/// its position in the list with which the system was opened. Items that are added to the config of
-/// a running node are served by another instance, which is opened for them alone.
+/// its position in the list with which the system was opened.
 ///
+/// Items that are added to the config of a running node are served by another instance. Its list
+/// begins with all items that the node has known before, so no two items of a system ever have the
+/// same position.
+///
+/// The hooks run on the runtime that has started the node, and a panic is an error of that call.
 /// All methods must be idempotent: bringing up an item that is up, and taking down one that is
 /// down, succeed. A future that is dropped after its timeout may or may not have taken effect.
 pub trait System: Send + Sync {
@@ -77,6 +86,7 @@ pub trait System: Send + Sync {
     /// found, within this call. Returns the items that could not be extended, because they were
     /// gone or the time `lifetime.latest` had passed; none of those is here afterwards. The default
     /// is for systems whose items do not expire.
+    #[doc(hidden)]
     fn refresh(&self, items: &[usize], lifetime: Lifetime) -> Vec<usize> {
         let _ = (items, lifetime);
         Vec::new()
@@ -87,6 +97,7 @@ pub trait System: Send + Sync {
 
     /// Announces an item that is here again, from the start. The default is for systems that
     /// announce nothing.
+    #[doc(hidden)]
     fn announce(&self, item: usize, context: &Context) -> HookFuture {
         let _ = (item, context);
         Box::pin(std::future::ready(Ok(())))
@@ -94,6 +105,7 @@ pub trait System: Send + Sync {
 
     /// Stops announcing the item, which another server is about to take, and leaves it as it is.
     /// The default is for systems that announce nothing.
+    #[doc(hidden)]
     fn hush(&self, item: usize) {
         let _ = item;
     }
@@ -102,11 +114,13 @@ pub trait System: Send + Sync {
     /// over from a server that is unreachable (`arp_witness`). Runs in the background and reports
     /// [`SystemReport::Looked`]. The default is for systems that cannot probe: the node then waits
     /// for at most two seconds.
+    #[doc(hidden)]
     fn look(&self, item: usize) {
         let _ = item;
     }
 
-    /// Returns the items that are really here, no matter who brought them up.
+    /// Returns the items that are really here, no matter who brought them up. The node asks at its
+    /// start, and takes down those that belong to another server.
     fn observe(&self) -> ObserveFuture;
 
     /// Checks an item that should be here, every `observe_interval`. `None` means that the check
@@ -124,6 +138,7 @@ pub trait System: Send + Sync {
 
     /// Releases everything kept for this item. It is down, is no longer served, and its position
     /// will not be used again. The default is for systems that keep nothing.
+    #[doc(hidden)]
     fn forget(&self, item: usize) {
         let _ = item;
     }
@@ -131,6 +146,7 @@ pub trait System: Send + Sync {
     /// Applies a change of the node's config. `items` are those that this instance continues to
     /// serve: the position and the current entry of each. The properties that hooks see are
     /// unchanged; other settings may be read again. Servers may have been added or removed.
+    #[doc(hidden)]
     fn configure(&self, assigned: &SystemAssignment<'_>, items: &[(usize, &flip_core::config::Item)]) {
         let _ = (assigned, items);
     }
@@ -139,28 +155,33 @@ pub trait System: Send + Sync {
     /// server's number ([`Bus::number`]). The message comes from a holder of the cluster's key, and
     /// arrives once, late or never. All systems receive all topics, and ignore those of others. The
     /// loop waits for this call, so it must not block.
+    #[doc(hidden)]
     fn heard(&self, from: usize, topic: u8, data: &[u8]) {
         let _ = (from, topic, data);
     }
 }
 
-/// A system that this server takes part in, passed to [`Handler::open`].
+/// A system that this server takes part in, passed to
+/// [`Registry::register_with`](crate::Registry::register_with).
 #[derive(Clone, Copy, Debug)]
 pub struct SystemAssignment<'a> {
     /// The number that the system puts into `ItemRef::system` of its reports. For a system that is
     /// opened at the start, it is the position in the config. Each instance that is opened later
     /// gets a new number, which is no position.
+    #[doc(hidden)]
     pub position: usize,
     /// Its part of the config.
     pub system: &'a flip_core::config::System,
     /// How many servers before this one in the list have the same IP address, and so share its
     /// host.
+    #[doc(hidden)]
     pub siblings: usize,
     /// The whole config, for the other servers in it.
     pub config: &'a Config,
 }
 
 /// Creates systems: the implementation of the names under `alive` and `down` in a config.
+#[doc(hidden)]
 pub trait Handler: Send + Sync {
     /// The name under `alive`.
     fn alive(&self) -> &str;
@@ -182,6 +203,7 @@ pub trait Handler: Send + Sync {
 }
 
 /// The result of [`Handler::open`].
+#[doc(hidden)]
 pub struct OpenedSystems {
     /// One system for each assigned one, in the same order.
     pub systems: Vec<Arc<dyn System>>,
@@ -191,6 +213,7 @@ pub struct OpenedSystems {
 
 /// Something that an earlier run of the daemon left behind.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct Leftover {
     /// A description for the operator: `192.0.2.7/32 on eth0`.
     pub what: String,

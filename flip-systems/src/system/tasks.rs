@@ -2,24 +2,25 @@
 //! gets such a system from `Registry::register_tasks`.
 //!
 //! The hook `alive` spawns the future. The hook `down` drops it, and so does the end of the node.
-//! If the future returns or panics, the item is reported as gone after a pause, which makes the
-//! node call `alive` again.
+//! If the future returns or panics, it starts again after a pause. The node is told of each panic,
+//! and gives the item to another server after `fall` of them.
 
 use std::collections::BTreeMap;
 use std::future::ready;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, Weak};
-use std::task::Poll;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use flip_core::config::ItemList;
 use flip_core::id::ItemRef;
+use flip_runtime::internal::catch_async_panic;
 use flip_runtime::os::lock;
 use serde_json::{Map, Value};
 use tokio::task::{AbortHandle, JoinHandle};
 
+use crate::system::guest::panic_error;
 use crate::system::token::{fencing_token, with_token};
-use crate::system::{Context, Drift, HookFuture, ObserveFuture, System, SystemAssignment};
+use crate::system::{Context, Drift, HookFuture, ObserveFuture, System, SystemAssignment, SystemReport};
 
 /// The pause before a task that ended by itself is started again.
 pub const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -29,7 +30,7 @@ pub const RESTART_DELAY: Duration = Duration::from_secs(1);
 pub struct Task {
     /// Name of the item, as in the config's `data`.
     pub item: String,
-    /// Position of the item in that list.
+    /// Position of the item in that list. An item that is added later gets the next unused one.
     pub position: usize,
     /// The whole entry, if it is an object with more than a name.
     pub own: Option<Map<String, Value>>,
@@ -46,39 +47,34 @@ pub(crate) fn system_factory<F: Future<Output = ()> + Send + 'static>(
     make: impl Fn(Task) -> F + Send + Sync + 'static,
 ) -> impl Fn(&SystemAssignment<'_>, &Arc<Drift>) -> TaskSystem + Send + Sync + 'static {
     let factory: Arc<TaskFactory> = Arc::new(move |task| Box::pin(make(task)));
-    move |assigned, drift| {
-        let config = Arc::new(assigned.system.config.clone());
-        let tasks = assigned.system.items.iter().enumerate().map(|(position, item)| Task {
-            item: item.name.clone(),
-            position,
-            own: item.own.clone(),
-            config: Arc::clone(&config),
-        });
-        TaskSystem {
-            position: assigned.position,
-            tasks: tasks.collect(),
-            factory: Arc::clone(&factory),
-            drift: Arc::clone(drift),
-            running: Arc::default(),
-        }
+    move |assigned, drift| TaskSystem {
+        position: assigned.position,
+        items: assigned.system.items.clone(),
+        config: Arc::new(assigned.system.config.clone()),
+        factory: Arc::clone(&factory),
+        drift: Arc::clone(drift),
+        running: Arc::default(),
     }
 }
 
 pub(crate) struct TaskSystem {
     /// The number by which this system identifies itself in `drift`.
     position: usize,
-    tasks: Vec<Task>,
+    items: ItemList,
+    config: Arc<Map<String, Value>>,
     factory: Arc<TaskFactory>,
-    /// The queue for reporting to the node that a task has ended by itself.
+    /// The queue for reporting to the node that a task has panicked.
     drift: Arc<Drift>,
     running: Arc<RunningTasks>,
 }
 
 impl System for TaskSystem {
     fn alive(&self, item: usize, _: &Context) -> HookFuture {
-        let Some(task) = self.tasks.get(item).cloned() else {
+        let Some(entry) = self.items.get(item) else {
             return Box::pin(ready(Err(format!("no item {item}"))));
         };
+        let config = Arc::clone(&self.config);
+        let task = Task { item: entry.name.clone(), position: item, own: entry.own.clone(), config };
 
         let factory = Arc::clone(&self.factory);
         let running = Arc::clone(&self.running);
@@ -119,7 +115,7 @@ struct RunningTask {
 impl RunningTasks {
     /// Spawns the task of the item `at`, unless it is running.
     fn start(
-        self: &Arc<Self>,
+        &self,
         factory: Arc<TaskFactory>,
         task: Task,
         drift: Arc<Drift>,
@@ -137,10 +133,7 @@ impl RunningTasks {
             return Ok(());
         }
 
-        // A report that an earlier task has ended is out of date now.
-        drift.forget(at);
-
-        let supervised = supervise_task(factory, task, drift, at, Arc::downgrade(self));
+        let supervised = supervise_task(factory, task, drift, at);
         let handle = tokio::spawn(with_token(fencing_token(), supervised));
         let abort = handle.abort_handle();
         let join_handle = Arc::new(tokio::sync::Mutex::new(Some(handle)));
@@ -176,50 +169,18 @@ impl Drop for RunningTasks {
     }
 }
 
-/// Runs a task until it returns or panics. After [`RESTART_DELAY`] it reports the item as gone,
-/// which makes the node start it again.
-async fn supervise_task(
-    factory: Arc<TaskFactory>,
-    task: Task,
-    drift: Arc<Drift>,
-    at: ItemRef,
-    all_tasks: Weak<RunningTasks>,
-) {
-    match run_task(&*factory, &task).await {
-        TaskEnd::Returned => tracing::warn!(item = task.item, "the task exited: restarting it"),
-        TaskEnd::Panicked => tracing::error!(item = task.item, "the task panicked: restarting it"),
-    }
-    tokio::time::sleep(RESTART_DELAY).await;
-
-    // The task is removed before the report, so that a call that brings the item up again does not
-    // find it.
-    if let Some(running) = all_tasks.upgrade() {
-        lock(&running.0).remove(&at.item);
-    }
-    // `false` reports that the item is not present.
-    drift.put(at, false);
-}
-
-enum TaskEnd {
-    Returned,
-    Panicked,
-}
-
-/// Runs a task once. Its future is dropped, with all its resources, before this returns.
-async fn run_task(factory: &TaskFactory, task: &Task) -> TaskEnd {
-    let mut work: Option<TaskFuture> = None;
-    std::future::poll_fn(|cx| {
-        // The future is created in here, because the factory may panic too.
-        let polled = catch_unwind(AssertUnwindSafe(|| {
-            work.get_or_insert_with(|| factory(task.clone())).as_mut().poll(cx)
-        }));
-
-        match polled {
-            Ok(Poll::Pending) => Poll::Pending,
-            Ok(Poll::Ready(())) => Poll::Ready(TaskEnd::Returned),
-            // The panic message was already printed.
-            Err(_) => Poll::Ready(TaskEnd::Panicked),
+/// Runs a task again and again, until it is aborted.
+async fn supervise_task(factory: Arc<TaskFactory>, task: Task, drift: Arc<Drift>, at: ItemRef) {
+    loop {
+        // The factory may panic too.
+        match catch_async_panic(async { factory(task.clone()).await }).await {
+            Ok(()) => tracing::warn!(item = task.item, "the task exited: restarting it"),
+            Err(message) => {
+                let why = format!("the task {}", panic_error(&message));
+                tracing::error!(item = task.item, "{why}");
+                drift.report(at, SystemReport::TaskFailed(why));
+            }
         }
-    })
-    .await
+        tokio::time::sleep(RESTART_DELAY).await;
+    }
 }

@@ -6,8 +6,8 @@ tokio::task_local!(static TOKEN: Option<u64>);
 /// below 2^63, and exceeds the tokens of all earlier holders of the item. Send it with each write,
 /// and let the receiver refuse a lower one than it has seen.
 ///
-/// Returns `None` unless the item is `"isolated": "drop"` and all members agree on their voters
-/// (`Builder::voter_state`). Call it in a [`System`](super::System)'s hook, its future, or a task's
+/// Returns `None` unless the item is `"isolated": "drop"`, and in a node of
+/// [`Flip::builder`](crate::Flip::builder) without a catalog. Call it in a [`System`](super::System)'s hook, its future, or a task's
 /// future, and pass it on to what they spawn: other tokio tasks get `None`.
 #[must_use]
 pub fn fencing_token() -> Option<u64> {

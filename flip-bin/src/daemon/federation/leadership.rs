@@ -22,6 +22,8 @@ use flip_core::catalog::{self, Catalog, FileLayer, LocalSettings, ResolvedScript
 use flip_core::config::{self, Config, ConfigOverrides, ConfigSource, NamedScript, ScriptFileStatus};
 use flip_core::event::Event;
 use flip_core::internal::stored::{StoredFlags, StoredKeys};
+use flip_core::internal::{HostSetup, NodeSetup, Protocol};
+use flip_runtime::internal::RestoredNode;
 use flip_systems::flip::{NodeEvent, NodeExit, ProgramRequest};
 use flip_systems::internal::clock;
 use flip_systems::{Flip, Handle, Registry};
@@ -123,21 +125,17 @@ async fn run_generation(federation: &FederationHandle, cluster_node: &Handle) ->
     let (request_sender, mut requests) = mpsc::unbounded_channel();
     let store = Arc::new(SiteStore::new(cluster_node.clone(), stored.clone()));
 
-    // The node resumes with what an ordinary node would read from its disk: the encryption keys,
-    // the `marks` (such as which sites are drained), the longest lease that it may have granted,
-    // and its state as a voter. `SiteNodeHooks` saves their changes in `store`, and passes on the
-    // requests of other nodes.
-    let longest_lease = Duration::from_millis(stored.lease_ms);
-    let builder = Flip::builder(Arc::new(config))
+    // `SiteNodeHooks` saves the changes of the state in `store`, and passes on the requests of other
+    // nodes.
+    let config = Arc::new(config);
+    let protocol = Protocol::Agreement { catalog, local, voter_state: stored.voter_state() };
+    let setup = site_node_setup(Arc::clone(&config), protocol, &stored)?;
+    let builder = Flip::builder(config)
         .registry(registry)
-        .catalog(catalog, local)
-        .generation(stored.generation)
-        .keys(stored.keys.decode().and_then(|bytes| StoredKeys::from_bytes(&bytes).ok()))
-        .marks(stored.marks.decode().and_then(|bytes| StoredFlags::from_bytes(&bytes).ok()))
-        .longest_lease((!longest_lease.is_zero()).then_some(longest_lease))
-        .voter_state(stored.voter_state())
+        .restored(RestoredNode { setup, store: None })
         .program(SiteNodeHooks { store: Arc::clone(&store), requests: request_sender });
-    let flip = builder.start().await.map_err(|error| error.to_string())?;
+    let site_node = builder.handle();
+    let flip = builder.assemble().await.map_err(|error| error.to_string())?;
 
     if is_in_federation(&stored.site) {
         // Store the new generation. Generations derive from the clock, and the next leader must use
@@ -146,7 +144,7 @@ async fn run_generation(federation: &FederationHandle, cluster_node: &Handle) ->
         tokio::spawn(async move { store.save().await });
     }
 
-    let leader = Arc::new(SiteLeader::new(federation.clone(), store, flip.handle()));
+    let leader = Arc::new(SiteLeader::new(federation.clone(), store, site_node));
     *lock(&federation.0.leader) = Some(Arc::clone(&leader));
 
     let mut running = tokio::spawn(flip.run());
@@ -183,6 +181,30 @@ async fn load_for_next_generation(cluster_node: &Handle) -> Result<StoredSiteSta
         stored.reset_voter_state();
     }
     Ok(stored)
+}
+
+/// Lets the site's node resume with what an ordinary node would read from its disk.
+fn site_node_setup(
+    config: Arc<Config>,
+    protocol: Protocol,
+    stored: &StoredSiteState,
+) -> Result<NodeSetup, String> {
+    let mut seed = [0; 32];
+    flip_runtime::os::entropy(&mut seed).map_err(|error| format!("cannot get random bytes: {error}"))?;
+
+    Ok(NodeSetup {
+        config,
+        seed,
+        generation: stored.generation,
+        wall_clock_ms: clock::wall_millis(),
+        founder_since: None,
+        protocol,
+        keys: stored.keys.decode().and_then(|bytes| StoredKeys::from_bytes(&bytes).ok()),
+        flags: stored.marks.decode().and_then(|bytes| StoredFlags::from_bytes(&bytes).ok()),
+        longest_lease: (stored.lease_ms > 0).then(|| Duration::from_millis(stored.lease_ms)),
+        host: HostSetup::in_process(),
+        is_federation: true,
+    })
 }
 
 /// Returns the catalog, the local settings and the config of the site's node.

@@ -6,17 +6,17 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use flip_core::Time;
 use flip_core::catalog::Catalog;
 use flip_core::config::Config;
 use flip_core::event::Event;
+use flip_core::internal::StateWrite;
 use flip_core::internal::federation::SiteMembership;
-use flip_core::internal::stored::{StoredFlags, StoredKeys};
 use flip_core::record::Record;
+use flip_runtime::state::StoreCallback;
 use flip_systems::Handle;
-use flip_systems::flip::{Program, ProgramRequest, StoreCallback};
+use flip_systems::flip::{Program, ProgramRequest};
 use tokio::sync::{Mutex as AsyncMutex, mpsc};
 
 use super::stored_state::{Base64Bytes, StoredSiteState};
@@ -119,9 +119,6 @@ impl SiteNodeHooks {
     }
 }
 
-// The `store_*` methods get the parts of the state that an ordinary node writes to its disk.
-// `StoredSiteState` describes each part. The node waits only for the writes that have a `done`, so
-// the others pass a callback that drops the result.
 impl Program for SiteNodeHooks {
     fn event(&mut self, event: &Event, _: &Config, _: Time) {
         // `Outside` means that a site that has a quorum does not list this one.
@@ -134,36 +131,30 @@ impl Program for SiteNodeHooks {
         tracing::info!("federation: {}", record.line());
     }
 
-    fn store_generation(&mut self, generation: u64) {
-        self.persist(move |stored| stored.generation = stored.generation.max(generation), Box::new(drop));
-    }
-
-    fn store_lease(&mut self, lease: Duration) {
-        let lease_ms = lease.as_millis() as u64;
-        self.persist(move |stored| stored.lease_ms = lease_ms, Box::new(drop));
-    }
-
-    fn store_keys(&mut self, keys: &StoredKeys) {
-        let keys = Base64Bytes::encode(&keys.to_bytes());
-        self.persist(move |stored| stored.keys = keys, Box::new(drop));
-    }
-
-    fn store_marks(&mut self, flags: &StoredFlags) {
-        let flags = Base64Bytes::encode(&flags.to_bytes());
-        self.persist(move |stored| stored.marks = flags, Box::new(drop));
-    }
-
-    fn store_catalog(&mut self, bytes: Vec<u8>, whole: bool, done: StoreCallback) {
-        self.persist(move |stored| stored.write_catalog(&bytes, whole), done);
-    }
-
-    fn store_voter_state(&mut self, bytes: Vec<u8>, done: StoreCallback) {
-        self.persist(|stored| stored.voters = Some(Base64Bytes::encode(&bytes)), done);
-    }
-
-    // The servers of this node are sites, so its hints name the commands for a federation.
-    fn is_global(&self) -> bool {
-        true
+    fn store(&mut self, write: StateWrite, done: StoreCallback) {
+        let encode = |bytes: Vec<u8>| Base64Bytes::encode(&bytes);
+        match write {
+            StateWrite::Generation(generation) => {
+                self.persist(|stored| stored.generation = stored.generation.max(generation), done);
+            }
+            StateWrite::LongestLease(lease) => {
+                self.persist(|stored| stored.lease_ms = lease.as_millis() as u64, done)
+            }
+            StateWrite::Keys(keys) => {
+                self.persist(|stored| stored.keys = Base64Bytes::encode(&keys.to_bytes()), done)
+            }
+            StateWrite::Flags(flags) => self.persist(|stored| stored.marks = encode(flags.to_bytes()), done),
+            StateWrite::Catalog { bytes, whole, .. } => {
+                self.persist(|stored| stored.write_catalog(&bytes, whole), done)
+            }
+            StateWrite::VoterState(bytes) => self.persist(|stored| stored.voters = Some(encode(bytes)), done),
+            // A site has no file to merge and no services. A new leader knows the definitions and
+            // times to stop of its config.
+            StateWrite::LoadedFile(_)
+            | StateWrite::Bans(_)
+            | StateWrite::Definitions(_)
+            | StateWrite::LongestStop(_) => {}
+        }
     }
 
     fn asked(&mut self, request: ProgramRequest) {

@@ -70,11 +70,13 @@ impl AgentHandle {
 
         // A declaration that contradicts the cluster must not get items.
         let config = self.config().await?;
-        declaration.check(&config).map_err(Error::of_conflict)?;
+        let (is_observer, warm_up) = (system.handler.is_none(), system.limits.warm_up);
+        let checked =
+            if is_observer { declaration.check(&config) } else { declaration.check_with_handler(&config) };
+        checked.map_err(Error::of_conflict)?;
         let other_versions = declaration.other_versions(&config).into_iter().map(str::to_owned).collect();
         drop(config);
 
-        let (is_observer, warm_up) = (system.handler.is_none(), system.limits.warm_up);
         let mut guard = StopUnlessDone { agent: self, name, view: Some(Arc::clone(&system.view)) };
         let (reply, response) = oneshot::channel();
         self.send(Request::Declare { name: name.to_owned(), system, other_versions, reply });

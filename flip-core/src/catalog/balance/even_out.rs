@@ -152,7 +152,31 @@ impl<S: BalanceSource> Round<'_, S> {
             items.push(item);
         }
 
-        let targets = items.into_iter().zip(rehome(&change)).zip(&change.fixed);
+        let mut homes = rehome(&change);
+        self.follow_priorities(&change, &mut homes);
+
+        let targets = items.into_iter().zip(homes).zip(&change.fixed);
         targets.filter(|(_, fixed)| fixed.is_none()).map(|(target, _)| target).collect()
+    }
+
+    /// Gives the items that an even split leaves over to the members with the best priorities.
+    fn follow_priorities(&self, change: &SystemChange, homes: &mut [usize]) {
+        let mut loads = vec![0; self.config.servers.len()];
+        homes.iter().for_each(|home| loads[*home] += 1);
+
+        let mut members = change.members.clone();
+        while let Some((from, to)) = self.priority_inversion(&members, &loads) {
+            // An item that moves anyway costs no further interruption.
+            let movable =
+                (0..homes.len()).filter(|item| homes[*item] == from && change.fixed[*item].is_none());
+            let Some(item) = movable.min_by_key(|item| change.before[*item] == Some(from)) else {
+                members.retain(|member| *member != from);
+                continue;
+            };
+
+            homes[item] = to;
+            loads[from] -= 1;
+            loads[to] += 1;
+        }
     }
 }

@@ -219,6 +219,7 @@ fn read_bootstrap_cluster(
 ) -> Option<()> {
     let (keys, _) = BootstrapKeys::parse(fields, problems);
     parsed.cluster = keys.cluster;
+    handlers::resolve_native(parsed, overrides.scripts, problems);
     // Two kinds of item default to `"isolated": "drop"`, because they must never be on two servers:
     // those of `flip run`, and those with the key `first`.
     handlers::apply_default_isolation(parsed, overrides.scripts);

@@ -196,6 +196,7 @@ pub(super) fn read(
     let (mut parsed, _) = ParsedConfig::parse(&fields, problems);
     parsed.read_timings_and_local_keys(root, &fields, problems);
 
+    handlers::resolve_native(&mut parsed, scripts, problems);
     // The defaults of `isolated` come first, because those of `defaults` depend on them.
     handlers::apply_default_isolation(&mut parsed, scripts);
     first::apply_default_isolation(&mut parsed);

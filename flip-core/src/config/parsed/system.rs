@@ -26,7 +26,9 @@ use crate::config::programs::{self, ParsedHandler};
 use crate::config::raw::{Fields, JsonEntry, JsonNode, read_valid};
 use crate::config::rows::{GivenKeys, Settings, settings};
 use crate::config::source::LocatedValue;
-use crate::config::{Check, DEFAULT_ORPHAN_TTL, ItemPolicy, SystemKind, bounds, checks, ip, named_item};
+use crate::config::{
+    Check, DEFAULT_ORPHAN_TTL, EMBEDDED, ItemPolicy, RUN_UP, SystemKind, bounds, checks, ip, named_item,
+};
 
 const SYSTEM_KINDS: [(&str, SystemKind); 4] = [
     ("shard", SystemKind::Shard),
@@ -62,11 +64,12 @@ settings! {
         /// system. `sharded` and `replicated` are other spellings.
         kind: SystemKind = "type", OneOf(&SYSTEM_KINDS), r#""replicate""#, default SystemKind::Shard;
         /// The start handler. `ip_up` is for addresses, `services_up` for [services](services.md),
-        /// `run_up` for [programs that run on one server](run.md); `memory_up` does nothing, for
+        /// `run_up` for [programs that run on one server](run.md), `native` for [a program that
+        /// embeds flip](embedding.md), which needs no `down`; `memory_up` does nothing, for
         /// tests. [Programs](lua.md#programs) may have arguments: `["/etc/flip/up.sh", "fast"]`.
         alive: Option<ParsedHandler> = "alive",
-            Optional(Program(Custom("`\"ip_up\"`, `\"run_up\"`, `\"memory_up\"`, the name of a script, or \
-                the path of a program", programs::read_handler))),
+            Optional(Program(Custom("`\"ip_up\"`, `\"run_up\"`, `\"native\"`, `\"memory_up\"`, the name of a \
+                script, or the path of a program", programs::read_handler))),
             r#""ip_up""#, default_text "the system name followed by `_up`";
         /// The stop handler.
         down: Option<ParsedHandler> = "down",
@@ -105,6 +108,8 @@ settings! {
         hooks: ParsedHooks => flatten(ParsedHooks::defaults());
         /// True if its handler is the built-in `services_up`.
         is_services: bool;
+        /// True if its `alive` was `native`.
+        is_native: bool;
         given_keys: GivenKeys;
     }
 }
@@ -155,9 +160,10 @@ impl ParsedSystem {
         via.unwrap_or_else(|| crate::config::handlers::alive_name(self))
     }
 
-    /// Returns whether its own `config` has a key.
-    pub(in crate::config) fn has_setting(&self, key: &str) -> bool {
-        self.config.iter().any(|setting| setting.key.value == key)
+    /// Returns whether a program that embeds flip-cluster serves it.
+    pub(in crate::config) fn is_embedded(&self) -> bool {
+        let is_marked = self.config.iter().any(|setting| setting.key.value == EMBEDDED);
+        self.is_native || (is_marked && crate::config::handlers::alive_name(self) == RUN_UP)
     }
 }
 

@@ -251,7 +251,7 @@ fn resolve_system(
     scripts: &[NamedScript],
 ) -> System {
     let alive = handlers::alive_name(system);
-    let is_run = handlers::is_run_handler(&alive, scripts);
+    let is_run = handlers::has_run_handler(system, scripts);
     let is_shadowed_by_script = alive == RUN_UP && !is_run;
     let release = if is_shadowed_by_script { ReleaseMechanism::Hook } else { ReleaseMechanism::of(&alive) };
     // The kernel releases two kinds of items: addresses, and the commands of `flip run`.
@@ -280,9 +280,15 @@ fn resolve_system(
 }
 
 /// Returns the default lease. Running a `down` hook or stopping a command takes part of the lease,
-/// whereas removing an address is one system call.
+/// whereas removing an address is one system call, and a program drops its task.
 fn default_lease(systems: &[System], timing: &Timing) -> Duration {
-    if systems.iter().any(System::has_leases_of_commands) { DEFAULT_LEASE_TTL } else { timing.lease() }
+    if systems.iter().any(|system| !system.is_embedded() && system.has_leases_of_commands()) {
+        DEFAULT_LEASE_TTL
+    } else if systems.iter().any(|system| system.is_embedded() && system.has_leases()) {
+        timing.lease_of_programs()
+    } else {
+        timing.lease()
+    }
 }
 
 /// Merges settings. A later one replaces an earlier one of the same key as a whole.

@@ -7,7 +7,7 @@
 
 use jsonc_parser::ast::Value;
 
-use crate::config::handlers::is_native;
+use crate::config::handlers::is_built_in;
 use crate::config::programs::is_program;
 use crate::config::raw::{self, JsonNode};
 use crate::config::source::{ConfigSource, LocatedValue};
@@ -18,7 +18,7 @@ use crate::config::{SERVICES_UP, bounds};
 pub struct ScriptNames {
     /// The value of `scripts_dir`, relative to the config's own folder. The default is `scripts`.
     pub dir: Option<String>,
-    /// Names that are not native handlers, in the order of the file.
+    /// Names that are not built-in handlers, in the order of the file.
     pub names: Vec<String>,
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn script_names_in(text: &str) -> ScriptNames {
     let mut names = Vec::new();
     for name in mentioned {
         // The same keys can name a handler that is built into flip, or an external program.
-        if !is_native(&name) && !is_program(&name) && !names.contains(&name) {
+        if !is_built_in(&name) && !is_program(&name) && !names.contains(&name) {
             names.push(name);
         }
     }

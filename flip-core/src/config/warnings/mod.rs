@@ -10,7 +10,7 @@ use super::ip::takes_part;
 use super::parsed::{ParsedConfig, ParsedServer, ParsedSystem};
 use super::problem::Problems;
 use super::raw::abbreviate;
-use super::{EMBEDDED, NamedScript, Profile, federation, handlers, reference};
+use super::{NamedScript, Profile, federation, handlers, reference};
 use crate::base::sorted_map::SortedMap;
 
 /// Largest number of servers for `turbo`: up to it, all servers ping each other.
@@ -46,8 +46,7 @@ fn warn_large_turbo(parsed: &ParsedConfig, problems: &mut Problems) {
 /// Warns of unknown keys on the items of a `flip run` system (jobs). In other systems such keys are
 /// settings for scripts, but a job has no script that would read them.
 pub(super) fn warn_job_settings(system: &ParsedSystem, scripts: &[NamedScript], problems: &mut Problems) {
-    let is_job =
-        handlers::is_run_handler(&handlers::alive_name(system), scripts) && !system.has_setting(EMBEDDED);
+    let is_job = handlers::has_run_handler(system, scripts) && !system.is_embedded();
     if !is_job {
         return;
     }

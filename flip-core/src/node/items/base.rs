@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use crate::base::event::ItemState;
-use crate::base::id::ItemRef;
+use crate::base::id::{ItemId, ItemRef};
 use crate::base::time::Time;
 use crate::config::IsolationPolicy;
 use crate::node::channel::ctx::{Ctx, NodeTimer};
@@ -49,11 +49,13 @@ impl LowerLayers {
         leases.lease_allows_holding(cx, at, now) || leases.awaits_first_lease(cx, members, gossip, at, now)
     }
 
-    /// Returns whether the renewals of a server are its heartbeat. A server without items sends
+    /// Returns whether the renewals of a server are its heartbeat. A server without leases sends
     /// none.
     pub(crate) fn has_heartbeat(&self, server: usize) -> bool {
         let facts = self.gossip.current_facts(&self.members, server);
-        self.leases.has_heartbeat && facts.is_some_and(|facts| !facts.held.is_empty())
+        let is_leased = |id: ItemId| self.cx.find_item(id).is_none_or(|at| self.needs_lease(at));
+        self.leases.has_heartbeat
+            && facts.is_some_and(|facts| facts.held.iter().any(|(id, _)| is_leased(*id)))
     }
 
     /// Slows the probes of the SWIM layer down to one in a lease while all members have a

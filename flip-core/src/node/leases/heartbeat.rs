@@ -3,7 +3,7 @@
 //!
 //! - In one with more than nine servers, SWIM probes members at random, and now and then a death
 //!   would go unnoticed for seconds.
-//! - In a cluster of the library, where all items have leases, the renewals are the *heartbeat*.
+//! - In a cluster of programs, where all sharded items have leases, the renewals are the *heartbeat*.
 //!   No verdict could move a holder's items before its lease has ended. So two holders ping each
 //!   other only once in a lease, and a voter's ballot waits until its promises are nearly over.
 //!
@@ -17,7 +17,7 @@
 use std::time::Duration;
 
 use crate::base::event::CaseCause;
-use crate::config::{Config, System};
+use crate::config::{Config, ItemProperty, System, SystemKind};
 use crate::node::channel::ctx::{Ctx, NodeTimer};
 use crate::node::leases::NodeLeases;
 use crate::node::membership::Membership;
@@ -27,7 +27,12 @@ const MAX_OPEN_CASES: usize = 8;
 
 /// Returns whether renewals are the heartbeat of the holders.
 pub(super) fn has_heartbeat(config: &Config) -> bool {
-    config.systems.iter().all(System::is_embedded)
+    // A sharded item without a lease moves at the verdict, which a heartbeat would delay.
+    let waits_for_lease = |system: &System| {
+        system.kind == SystemKind::Replicate
+            || system.items.count_with(ItemProperty::Leased) == system.items.len()
+    };
+    config.systems.iter().all(|system| system.is_embedded() && waits_for_lease(system))
 }
 
 /// Returns how long after a renewal a voter casts no ballot. The rest of the lease is for the

@@ -40,7 +40,8 @@ impl LeaseConditions {
             if config.lease < MIN_UNFENCED_LEASE_TTL { !self.is_fenced } else { self.is_path_slow };
         let is_too_short = lacks_time
             && config.systems.iter().any(|system| {
-                (system.release == ReleaseMechanism::Kernel || system.has_addresses()) && system.has_leases()
+                let has_lifetimes = system.release == ReleaseMechanism::Kernel && !system.is_embedded();
+                (has_lifetimes || system.has_addresses()) && system.has_leases()
             });
 
         if is_too_short { max_requested_lease(config) } else { config.lease }

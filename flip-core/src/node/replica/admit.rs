@@ -139,6 +139,16 @@ impl Replica {
             ));
         }
 
+        let older = base.cx.others().filter(|server| base.members.runs_older_release(&base.cx, *server));
+        let older = base.cx.ids(&Vec::from_iter(older));
+        if let Some(name) = validation::new_native_system(present, wanted).filter(|_| !older.is_empty()) {
+            let ids = join_first_names(&older);
+            return Err(format!(
+                "nothing was changed: system {name} is native, which the older flip on {ids} cannot read; \
+                 upgrade it there"
+            ));
+        }
+
         validation::check_no_new_first(present, wanted)?;
         if let Some(why) = secrets_in_arguments(wanted).difference(&secrets_in_arguments(present)).next() {
             return Err(format!("nothing was changed: {why}"));

@@ -59,6 +59,7 @@ impl ReplicaManager {
         // If this server or the sender has moved to another address, an edit records that.
         self.record_address_changes(base, server);
         self.end_participation(base);
+        self.publish_priority(base);
 
         let peer = base.cx.hash_of(server);
         let replica = &mut self.replica;

@@ -8,6 +8,9 @@
 //! A process also inherits the entry of an earlier one with its id. If it only observes, it takes
 //! those systems out. They would get it a seat, and keep a new version of a system waiting.
 //! Likewise, it takes out a system that its program has stopped.
+//!
+//! In a server with an operator's file, all this concerns only the systems that programs have
+//! declared. The file says in which others it takes part.
 
 use std::collections::BTreeSet;
 
@@ -18,16 +21,22 @@ use crate::catalog::Edit;
 use crate::config::Config;
 use crate::interface::SystemRole;
 use crate::io::Command;
+use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::replica::ReplicaManager;
 use crate::node::replica::requester::Requester;
 
 impl ReplicaManager {
     /// Remembers this member's systems, before the config changes.
-    pub(crate) fn note_participation(&mut self) {
-        if self.library_settings().is_some() {
-            let present = own_systems(&self.adoption.wanted).unwrap_or_default();
-            self.declared_systems.extend(present.into_iter().map(str::to_owned));
+    pub(crate) fn note_participation(&mut self, cx: &Ctx) {
+        let config = &self.adoption.wanted;
+        let Some(me) = config.servers.get(config.me) else { return };
+
+        for system in me.systems.iter().map(|system| &config.systems[*system]) {
+            let is_served = system.is_declared() && cx.program_systems.serves(&system.name);
+            if is_served || self.library_settings().is_some() {
+                self.declared_systems.insert(system.name.clone());
+            }
         }
     }
 
@@ -59,7 +68,7 @@ impl ReplicaManager {
         }
         if wanted != present {
             let systems = json!(wanted);
-            self.set_own_systems(base, systems);
+            self.change_own_entry(base, "systems", systems);
         }
     }
 
@@ -75,15 +84,37 @@ impl ReplicaManager {
         // Right after its start, a program that only observes may be about to run a system too.
         let serves_none = program.only_observes() && cx.now.since(cx.started) >= limits::DECLARATION_PERIOD;
         let mut wanted = present.clone();
-        wanted.retain(|system| !serves_none && program.role(system) != Some(SystemRole::Stopped));
+        for system in &self.adoption.wanted.systems {
+            let is_up_to_program = system.is_declared() || self.library_settings().is_some();
+            if is_up_to_program && (serves_none || program.role(&system.name) == Some(SystemRole::Stopped)) {
+                wanted.remove(system.name.as_str());
+            }
+        }
         if wanted != present {
             let systems = json!(wanted);
-            self.set_own_systems(base, systems);
+            self.change_own_entry(base, "systems", systems);
         }
     }
 
-    fn set_own_systems(&mut self, base: &mut LowerLayers, systems: Value) {
-        let change = Map::from_iter([("systems".to_owned(), systems)]);
+    /// Writes the program's priority into this member's entry, which may be that of a file or of an
+    /// earlier process. It does so once, so that an operator can change it afterwards.
+    pub(crate) fn publish_priority(&mut self, base: &mut LowerLayers) {
+        let Some(priority) = self.replica.local.priority else { return };
+        let is_current = self.replica.is_applied() && self.replica.catalog.is_complete();
+        if !base.members.has_quorum || !is_current {
+            return;
+        }
+
+        let config = &self.adoption.wanted;
+        match config.servers.get(config.me) {
+            Some(me) if me.priority == u64::from(priority) => self.replica.local.priority = None,
+            Some(_) => self.change_own_entry(base, "priority", priority.into()),
+            None => {}
+        }
+    }
+
+    fn change_own_entry(&mut self, base: &mut LowerLayers, key: &str, value: Value) {
+        let change = Map::from_iter([(key.to_owned(), value)]);
         let edits = vec![Edit::ChangeServer { id: base.cx.config.my().id.clone(), change }];
         let command =
             Command::Edit { edits, local: true, force: false, timeout: limits::INTERNAL_EDIT_TIMEOUT };

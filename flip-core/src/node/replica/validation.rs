@@ -90,3 +90,10 @@ pub(super) fn check_no_new_first(present: &Config, wanted: &Config) -> Result<()
         None => Ok(()),
     }
 }
+
+/// Returns the name of a system that a change makes `native`.
+pub(super) fn new_native_system<'c>(present: &Config, wanted: &'c Config) -> Option<&'c str> {
+    let was_native = |name: &str| present.systems.iter().any(|it| it.name == name && it.hooks.is_native);
+    let mut native = wanted.systems.iter().filter(|system| system.hooks.is_native);
+    native.find(|system| !was_native(&system.name)).map(|system| system.name.as_str())
+}

@@ -63,7 +63,7 @@ impl Fleet {
         let Some(node) = &self.machines[at].node else { return };
         if node.item_ref(item).is_some_and(|it| node.item_state(it) == ItemState::Active) {
             self.schedule_in_run(at, RESTART_DELAY + TIME_TO_FAILURE, RunEvent::HandlerFailed(item));
-            self.feed(at, Input::CommandFailed { item, why: FAILURE.into() });
+            self.feed(at, Input::TaskFailed { item, why: FAILURE.into() });
         }
     }
 }

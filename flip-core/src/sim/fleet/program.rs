@@ -199,7 +199,14 @@ impl Fleet {
         let Machine { program: Some(program), node: Some(node), .. } = &mut self.machines[at] else { return };
         while let Some(ProgramSystem { name, kind, items, replaces }) = program.systems.get(program.declared)
         {
-            let declaration = Declaration { name, kind: *kind, items, replaces: replaces.as_deref() };
+            let declaration = Declaration {
+                name,
+                kind: *kind,
+                items,
+                replaces: replaces.as_deref(),
+                is_replicated: false,
+                member: Default::default(),
+            };
             let edits = declaration.edits(node.config(), program.scope).expect("all programs are the same");
             if edits.is_empty() {
                 program.finish_declaration();

@@ -171,6 +171,7 @@ impl Orchestrator {
 
         let machine = &self.fleet.machines[at];
         let settings = MemberSettings {
+            priority: None,
             id: &machine.name,
             cluster: "sim",
             addr: machine.addr,

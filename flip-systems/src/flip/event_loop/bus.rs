@@ -13,7 +13,7 @@ use super::EventLoop;
 use crate::system::bus::{BusMessage, TakeoverCheckResult};
 
 /// At most one entry from each of the two queues of the bus.
-pub(in crate::flip) struct BusOutput {
+pub struct BusOutput {
     /// A message of a system here to the systems of other servers.
     message: Option<BusMessage>,
     /// Another server's finding of which host answers for an item that this server has taken over.
@@ -75,13 +75,13 @@ impl EventLoop {
             }
             None => None,
         };
-        driver.deliver(self, Input::SendMessage { to, topic: message.topic, data: message.data });
+        driver.enqueue([Input::SendMessage { to, topic: message.topic, data: message.data }]);
     }
 
     fn deliver_takeover_check(&mut self, driver: &mut Driver, check: TakeoverCheckResult) {
         let Some(item) = self.systems.locate(check.item) else { return };
         let Some(by) = self.systems.position_of(check.by) else { return };
-        driver.deliver(self, Input::Confirmed { item, by, answered: check.answered });
+        driver.enqueue([Input::Confirmed { item, by, answered: check.answered }]);
     }
 
     /// Passes the list of servers that are up to the systems.

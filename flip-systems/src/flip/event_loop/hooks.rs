@@ -14,15 +14,18 @@ use std::time::Duration;
 use flip_core::Input;
 use flip_core::config::ReleaseMechanism;
 use flip_core::event::Reason;
-use flip_core::id::ItemId;
+use flip_core::id::{ItemId, ItemRef};
 use flip_core::{HookAction, HookCall, Node, PostCall};
 use flip_runtime::driver::Driver;
+use flip_runtime::internal::catch_async_panic;
 use tokio::sync::oneshot;
 
 use super::EventLoop;
+use crate::flip::daemon_only;
 use crate::linux::clock;
 use crate::system::HookFuture;
 use crate::system::delay;
+use crate::system::guest::panic_error;
 use crate::system::token::with_token;
 
 /// How many hook results are handled in one turn. A turn costs system calls, and hooks often finish
@@ -33,7 +36,7 @@ const MAX_HOOK_RESULTS_PER_TURN: usize = 64;
 type HookResult = Result<(), String>;
 
 /// The result of a hook, sent from its task to the loop.
-pub(in crate::flip) struct HookCompletion {
+pub struct HookCompletion {
     hook: u64,
     result: HookResult,
     /// The time after which a script wants its next call: of `alive` again after an error
@@ -66,10 +69,11 @@ impl EventLoop {
 
         let token = self.issue_hook_token(node, item, system.release);
         // As a last resort, an item is also given to a server that is unfit for it.
-        let refusal =
-            system.items[call.item.item].unsupported_key().filter(|_| call.action == HookAction::Alive);
+        let refusal = self.refusal(call.item).filter(|_| call.action == HookAction::Alive);
         let system_hook: HookFuture = match refusal {
-            Some(why) => Box::pin(std::future::ready(Err(why.to_owned()))),
+            Some(why) => Box::pin(std::future::ready(Err(why))),
+            // The system of a program is not open here, so there is nothing to take down.
+            None if system.is_embedded() => Box::pin(std::future::ready(Ok(()))),
             None => Box::pin(with_token(token, self.systems.run(call.clone()))),
         };
         let steps = HookSteps {
@@ -78,6 +82,17 @@ impl EventLoop {
             is_lease_lost,
         };
         self.spawn_hook(hook, run_unless_cancelled(steps.run(), cancelled));
+    }
+
+    /// Returns why no hook of this process can bring an item up.
+    fn refusal(&self, at: ItemRef) -> Option<String> {
+        let system = &self.config.systems[at.system];
+        if system.is_embedded() {
+            return Some("no program on this server has a handler for it".to_owned());
+        }
+
+        let unsupported = system.items[at.item].unsupported_key().map(str::to_owned);
+        unsupported.or_else(|| daemon_only::need_of(system).filter(|_| !self.program.is_daemon()))
     }
 
     /// Returns the fencing token for a hook.
@@ -112,7 +127,9 @@ impl EventLoop {
                 biased;
                 // Without the loop, nobody would release an item that is brought up from here on.
                 () = results.closed() => {}
-                (result, delay) = delay::collect(run) => {
+                (result, delay) = delay::collect(catch_async_panic(run)) => {
+                    // The node would wait for ever for the result of a task that has panicked.
+                    let result = result.unwrap_or_else(|message| Err(panic_error(&message)));
                     // The loop may have ended just now.
                     let _ = results.send(HookCompletion { hook, result, delay });
                 }
@@ -139,7 +156,7 @@ impl EventLoop {
         // The hooks may have queued messages on the bus. They are sent before the results are
         // handled, because the node may stop after that.
         self.flush_bus(driver);
-        driver.deliver_batch(self, results);
+        driver.enqueue(results);
     }
 }
 

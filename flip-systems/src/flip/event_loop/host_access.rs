@@ -1,5 +1,6 @@
 //! Keeps a system's items off this server while its hooks cannot run: they need to leave the
-//! sandbox and root has not allowed that, their script is incomplete, or they have `first`.
+//! sandbox and root has not allowed that, their script is incomplete, they need the daemon, or they
+//! have `first`.
 //! Otherwise `alive` would fail, then `down` too, and the item would be unclean.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +14,7 @@ use flip_core::internal::SystemFault;
 use flip_runtime::driver::Driver;
 
 use super::EventLoop;
+use crate::flip::daemon_only;
 use crate::linux::clock;
 use crate::process::launcher::Launcher;
 
@@ -80,6 +82,8 @@ impl EventLoop {
             let spec = &self.config.systems[system];
             let mut hooks = [&spec.alive, &spec.down].into_iter().chain(&spec.hooks.via);
             let of_script = hooks.find_map(|name| engine.as_ref()?.script(name)?.problem());
+            let of_program = daemon_only::need_of(spec).filter(|_| !self.program.is_daemon());
+            let of_script = of_program.or(of_script);
             if of_script != access.script_problems.remove(&spec.name) {
                 let fault = of_script.clone().map(|problem| SystemFault { problem, may_recur: false });
                 reports.push(Input::Serves { system: spec.name.clone(), fault });
@@ -111,8 +115,6 @@ impl EventLoop {
             }
         }
 
-        if !reports.is_empty() {
-            driver.deliver_batch(self, reports);
-        }
+        driver.enqueue(reports);
     }
 }

@@ -38,7 +38,7 @@ impl EventLoop {
 
         // The command changes the status, and the next caller must see that.
         self.cached_status = None;
-        driver.submit(self, command, reply);
+        driver.submit(command, reply);
     }
 
     pub(in crate::flip) fn submit_change(
@@ -57,7 +57,7 @@ impl EventLoop {
         }
 
         self.cached_status = None;
-        driver.submit_change(self, command, options, reply);
+        driver.submit_change(command, options, reply);
     }
 
     pub(in crate::flip) fn submit_item_command(
@@ -68,7 +68,7 @@ impl EventLoop {
         reply: oneshot::Sender<Result<String, CommandFailure>>,
     ) {
         self.cached_status = None;
-        driver.submit_item_command(self, item, action, reply);
+        driver.submit_item_command(item, action, reply);
     }
 
     /// Numbers an event of the embedding program, shows it to that program, and adds it to the

@@ -19,7 +19,7 @@ const FIRST_LOOK_DELAY: Duration = Duration::from_millis(25);
 const MAX_LOOK_DELAY: Duration = Duration::from_secs(2);
 
 /// The result of a look at the units of a service.
-pub(in crate::flip) struct ServiceLook {
+pub struct ServiceLook {
     id: ItemId,
     sight: ServiceSight,
     /// The pause before this look; none if a check has asked for it, and no other one follows.
@@ -62,7 +62,7 @@ impl EventLoop {
         driver: &mut Driver,
         ServiceLook { id, sight, delay }: ServiceLook,
     ) {
-        driver.deliver(self, Input::ServiceSeen { item: id, sight });
+        driver.enqueue([Input::ServiceSeen { item: id, sight }]);
 
         if let Some(delay) = delay
             && matches!(sight, ServiceSight::Pending | ServiceSight::Restarting)

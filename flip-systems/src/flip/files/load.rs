@@ -118,14 +118,7 @@ impl ConfigFiles {
 
         let mut lookups = Vec::new();
         for name in self.script_names.names.iter().cloned().chain(others) {
-            let mut lookup = load_script(&dir, &name, scripts);
-            // A build without Lua runs no scripts, so the name was probably meant as a native
-            // handler.
-            if !cfg!(feature = "lua")
-                && let ScriptLookup::Invalid(why) = &mut lookup
-            {
-                *why = format!("{why}; available handlers: {}", self.native_handlers.join(", "));
-            }
+            let lookup = load_script(&dir, &name, scripts);
             lookups.push((name, lookup));
         }
         lookups

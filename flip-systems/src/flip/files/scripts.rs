@@ -32,6 +32,12 @@ impl ScriptLookup {
 
 /// Compiles the script of this name into `scripts`, if there is one.
 pub(super) fn load_script(dir: &Path, name: &str, scripts: &mut Scripts) -> ScriptLookup {
+    // A program without Lua may share its file with daemons. It fails only to open a system of its
+    // own that needs the script.
+    if !cfg!(feature = "lua") && dir.join(format!("{name}.lua")).exists() {
+        return ScriptLookup::Body;
+    }
+
     match script::find(dir, name) {
         Ok(Some(script)) => scripts.add(script),
         // Without a file, `get` below may still find a built-in script.

@@ -18,6 +18,7 @@ impl Handle {
     ///
     /// # Errors
     /// When the node rejects it, or the node has ended.
+    #[doc(hidden)]
     pub async fn command(&self, command: Command) -> Result<String, CommandError> {
         self.command_from(RequestOrigin::Operator, command).await
     }
@@ -85,13 +86,13 @@ impl Handle {
     #[doc(hidden)]
     pub async fn vouch_for_seeds(&self) {
         tracing::info!("asked to force the quorum without the seeds");
-        self.send(|event_loop, driver| driver.deliver(event_loop, Input::VouchForSeeds)).await;
+        self.send(|_, driver| driver.enqueue([Input::VouchForSeeds])).await;
     }
 
     /// Says that another config file waits for the answer to a reload.
     #[doc(hidden)]
     pub async fn file_queued(&self) {
-        self.send(|event_loop, driver| driver.deliver(event_loop, Input::FileQueued)).await;
+        self.send(|_, driver| driver.enqueue([Input::FileQueued])).await;
     }
 
     /// Moves all items away from a server, in planned moves, until [`Handle::undrain`].
@@ -122,6 +123,7 @@ impl Handle {
     ///
     /// # Errors
     /// As [`Handle::command`].
+    #[doc(hidden)]
     pub async fn announce(&self, item: Option<&str>) -> Result<String, CommandError> {
         self.command(Command::Announce { item: item.map(str::to_owned) }).await
     }
@@ -154,6 +156,7 @@ impl Handle {
     ///
     /// # Errors
     /// As [`Handle::command`]; for instance without a quorum.
+    #[doc(hidden)]
     pub async fn leave_for_good(&self) -> Result<String, CommandError> {
         let edit = Edit::RemoveServer { id: self.config().my().id.clone() };
         self.edit_catalog(edit).await
@@ -161,6 +164,7 @@ impl Handle {
 
     /// Resets the connections that a server is still draining for items that have moved. Returns
     /// `None` if the node has ended.
+    #[doc(hidden)]
     pub async fn end_older_connections(&self, server: &str) -> Option<()> {
         let server = server.to_owned();
         self.request(move |event_loop, _| event_loop.reset_draining(&server)).await

@@ -13,6 +13,7 @@ use super::{Handle, RequestOrigin};
 use crate::flip::ProgramRequest;
 use crate::run::{CommandHandle, CommandRegistration};
 
+#[doc(hidden)]
 impl Handle {
     /// Adds an event of the embedding program to the node's history, with the next sequence number.
     pub async fn report(&self, record: Record) {
@@ -45,8 +46,7 @@ impl Handle {
     pub async fn answer(&self, request: &ProgramRequest, text: String) {
         let id = request.id;
         // Without a node, nobody waits for the answer.
-        self.send(move |event_loop, driver| driver.deliver(event_loop, Input::QueryAnswered { id, text }))
-            .await;
+        self.send(move |_, driver| driver.enqueue([Input::QueryAnswered { id, text }])).await;
     }
 
     /// Registers a command that is to run only while this server holds an item, named as in

@@ -68,6 +68,7 @@ impl Handle {
     ///
     /// # Errors
     /// When there is no such item or more than one, or the node has ended.
+    #[doc(hidden)]
     pub async fn why(&self, item: &str) -> Result<ItemExplanation, CommandError> {
         let item = item.to_owned();
         let response = self.request(move |_, driver| driver.node.explain(&item, clock::now())).await;
@@ -76,6 +77,7 @@ impl Handle {
 
     /// Returns the recorded moves of all items, oldest first, as far as the node remembers them;
     /// `None` if it has ended.
+    #[doc(hidden)]
     pub async fn moves(&self) -> Option<Vec<ItemMoveSummary>> {
         self.request(|_, driver| driver.node.moves(clock::now())).await
     }
@@ -84,6 +86,7 @@ impl Handle {
     ///
     /// # Errors
     /// When a server or a system is unknown, an item exists already, or the node has ended.
+    #[doc(hidden)]
     pub async fn plan(&self, what_if: Vec<WhatIf>) -> Result<Plan, CommandError> {
         let response = self.request(move |_, driver| driver.node.plan(&what_if, clock::now())).await;
         response.ok_or(CommandError::Ended)?.map_err(CommandError::Refused)
@@ -93,6 +96,7 @@ impl Handle {
     ///
     /// # Errors
     /// When the node has none, or has ended.
+    #[doc(hidden)]
     pub async fn catalog(&self) -> Result<Catalog, CommandError> {
         let response = self.request(|_, driver| driver.node.catalog().cloned()).await;
         let catalog = response.ok_or(CommandError::Ended)?;
@@ -127,12 +131,14 @@ impl Handle {
 
     /// Returns events as records, from sequence number `from` on as far as they are kept, followed
     /// by new ones. Zero is the first event since the node started.
+    #[doc(hidden)]
     #[must_use]
     pub fn history(&self, from: u64) -> HistoryReader {
         self.history.reader_from(from)
     }
 
     /// Returns the number of the newest record; zero before the first.
+    #[doc(hidden)]
     #[must_use]
     pub fn newest(&self) -> u64 {
         self.history.newest()

@@ -6,6 +6,7 @@
 //! that stay; `table.rs` and the bus translate.
 
 mod addresses;
+mod guest_items;
 mod open;
 mod table;
 #[cfg(test)]
@@ -18,6 +19,7 @@ use flip_core::id::ItemRef;
 use flip_core::{HookAction, HookCall, PostCall, RefreshCall};
 use serde::de::DeserializeOwned;
 
+use self::guest_items::GuestItems;
 use self::table::SystemTable;
 use crate::process::external;
 use crate::system::bus::{Bus, BusMessage, TakeoverCheckResult};
@@ -35,6 +37,7 @@ pub struct Systems {
     drift: Arc<Drift>,
     bus: Arc<Bus>,
     leftovers: Vec<Leftover>,
+    guest_items: GuestItems,
     /// How many servers before this one in the config share its host. `open` passes it to the
     /// systems, so that each daemon on a host marks its addresses differently.
     siblings: usize,

@@ -16,6 +16,7 @@ use flip_core::config::{Config, System as Spec};
 use flip_core::id::ItemRef;
 
 use super::Systems;
+use super::guest_items::GuestItems;
 use super::table::{InstanceChanges, InstanceSpec, SystemTable};
 use crate::flip::registry::Registry;
 use crate::system::Bus;
@@ -47,6 +48,7 @@ impl Systems {
             drift: Arc::default(),
             bus: Arc::new(Bus::with_mark(registry.mark.as_ref().map(Arc::downgrade).unwrap_or_default())),
             leftovers: Vec::new(),
+            guest_items: GuestItems::of(&registry.file_systems),
             siblings: config.position_on_host(),
             me: config.me,
         };
@@ -62,8 +64,16 @@ impl Systems {
             if let Some(post) = registry.post_hook_for(system)? {
                 systems.posts.insert(position, post);
             }
+            // flip-cluster runs its handlers by itself.
+            if system.is_embedded() {
+                continue;
+            }
             // At the start each system has one instance, whose number is the system's position.
-            specs.push(InstanceSpec { position, number: position, system: system.clone() });
+            specs.push(InstanceSpec {
+                position,
+                number: position,
+                system: systems.guest_items.list_for(registry, system),
+            });
         }
 
         systems.leftovers = systems.open_all(registry, config, &specs)?;
@@ -97,7 +107,9 @@ impl Systems {
 
         // The instances are opened one by one, so that a failure does not affect the others.
         let mut errors = Vec::new();
-        for pending in to_open {
+        for mut pending in to_open {
+            pending.system = self.guest_items.list_for(registry, &pending.system);
+
             // The items were reported as unusable when the last attempt failed. That report is
             // withdrawn here, and made again below if this attempt fails too.
             if failed_before.contains(&pending.system.name) {
@@ -165,7 +177,7 @@ impl Systems {
                 .iter()
                 .map(|pending| self.assignment(pending.number, &pending.system, config))
                 .collect();
-            let result = registry.handlers[handler].open(&assigned, &self.drift, &self.bus)?;
+            let result = registry.open(handler, &assigned, &self.drift, &self.bus)?;
             leftovers.extend(result.leftovers);
             opened.extend(group.into_iter().zip(result.systems));
         }

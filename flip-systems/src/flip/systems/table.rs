@@ -15,6 +15,8 @@
 //! b      0          first      1
 //! c      1          second     0
 //! ```
+//!
+//! In a system of the embedding program, c gets the index 2 instead (`guest_items.rs`).
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -233,6 +235,9 @@ impl SystemTable {
         let mut to_open = Vec::new();
         let mut obsolete = Vec::new();
         for (position, spec) in config.systems.iter().enumerate() {
+            if spec.is_embedded() {
+                continue;
+            }
             let known = match previous.remove(&spec.name) {
                 // A system stays open after this server has left it, because its items may still be
                 // here.

@@ -79,14 +79,18 @@ impl Items {
         self.table.schedule(at);
     }
 
-    /// Counts a command of `flip run` that has failed right after its start. The count begins anew
-    /// after `DRIFT_WINDOW` without a failure.
-    ///
-    /// When the count reaches the setting `fall`, a *job* (an item that exists only to decide where
-    /// the command runs) is given up. An address stays, because its clients do not depend on the
-    /// command.
+    /// Handles a command of `flip run` that has failed right after its start. That counts only for
+    /// a *job*, an item that exists to decide where the command runs. An address stays, because its
+    /// clients do not depend on the command.
     pub(crate) fn on_command_failed(&mut self, base: &LowerLayers, at: ItemRef, why: String, now: Time) {
-        let system = &base.cx.config.systems[at.system];
+        if base.cx.config.systems[at.system].alive == RUN_HANDLERS.0 {
+            self.on_task_failed(base, at, why, now);
+        }
+    }
+
+    /// Counts a failure of the work that an item stands for, and gives the item up when the count
+    /// reaches `fall`. The count begins anew after `DRIFT_WINDOW` without a failure.
+    pub(crate) fn on_task_failed(&mut self, base: &LowerLayers, at: ItemRef, why: String, now: Time) {
         let fall = self.fitness.max_failures(base, at);
         let item = self.table.item_mut(at);
         let recent = item
@@ -96,10 +100,9 @@ impl Items {
             .filter(|failures| now.since(failures.last_at) < limits::DRIFT_WINDOW);
 
         let failures = recent.map_or(0, |failures| failures.count) + 1;
-        let is_job = system.alive == RUN_HANDLERS.0;
         if failures < fall {
             item.hooks.command_failures = Some(CommandFailures { count: failures, last_at: now });
-        } else if is_job && item.state == ItemState::Active {
+        } else if item.state == ItemState::Active {
             item.hooks.error = Some(why);
             item.hooks.giving_up = true;
             self.table.schedule(at);

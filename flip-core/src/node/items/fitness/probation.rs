@@ -22,6 +22,7 @@ use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::member_stage::MemberStage;
 use crate::base::time::Time;
+use crate::catalog::balance::is_balanced_in_rounds;
 use crate::interface::{ProgramSystems, ProgramWait, SystemRole};
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
@@ -104,6 +105,7 @@ impl FitnessTracker {
         }
 
         // The items of a system that was stopped have to go.
+        self.update_system_faults(base, table);
         table.schedule_all();
         self.advance_probation(base, table, assignment);
     }
@@ -206,7 +208,8 @@ impl FitnessTracker {
         let LowerLayers { cx, .. } = base;
         let system = cx.config.systems.iter().position(|known| known.name == name)?;
         if !cx.config.takes_part(cx.config.me, system) {
-            return None;
+            // The operator's file need not give this server a part in a native system.
+            return cx.config.systems[system].hooks.is_native.then(SystemProgress::default);
         }
 
         let mut progress = SystemProgress {
@@ -245,7 +248,7 @@ impl FitnessTracker {
                 && self.stage_of(base, server) != MemberStage::Probation
         };
         let is_new = self.probation.last_declaration.is_some() && !self.probation.has_been_ready;
-        is_new && cx.others().any(could_serve)
+        is_new && is_balanced_in_rounds(&cx.config.systems[at.system]) && cx.others().any(could_serve)
     }
 
     /// Returns the cool-down of an item that has failed on trial; none for any other item. It
@@ -307,6 +310,10 @@ impl Probation {
         // rolling update that waited for this member's share would never replace those members.
         if assignment.waits_for_other_version(system) {
             return 0;
+        }
+
+        if !is_balanced_in_rounds(&config.systems[system]) {
+            return assignment.placement(system).items_of(config.me).count();
         }
 
         // Members that are down count too. That gives a smaller share, which this member still has

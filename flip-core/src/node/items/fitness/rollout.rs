@@ -15,6 +15,7 @@ use crate::base::event::ItemState;
 use crate::base::id::ServerHash;
 use crate::base::member_stage::MemberStage;
 use crate::base::time::Time;
+use crate::catalog::balance::is_balanced_in_rounds;
 use crate::node::items::assignment::Assignment;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::fitness::FitnessTracker;
@@ -117,7 +118,9 @@ impl FitnessTracker {
             return false;
         }
 
-        let lacks_items = cx.config.my().systems.iter().any(|system| {
+        let mut balanced =
+            cx.config.my().systems.iter().filter(|it| is_balanced_in_rounds(&cx.config.systems[**it]));
+        let lacks_items = balanced.any(|system| {
             let here = table.not_in_standby.iter().filter(|at| at.system == *system);
             here.filter(|at| table.local_state(**at) != ItemState::Failing).count()
                 < self.probation.fair_share(base, assignment, *system)

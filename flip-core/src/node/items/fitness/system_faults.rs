@@ -11,9 +11,9 @@ use crate::base::event::Event;
 use crate::base::id::ItemRef;
 use crate::base::sorted_map::SortedMap;
 use crate::base::time::Time;
-use crate::config::Config;
 use crate::config::index_map::IndexMap;
 use crate::interface::SystemFault;
+use crate::node::channel::ctx::Ctx;
 use crate::node::items::base::LowerLayers;
 use crate::node::items::fitness::FitnessTracker;
 use crate::node::items::fitness::link_state::LinkFaults;
@@ -55,7 +55,7 @@ impl FitnessTracker {
     pub(crate) fn update_system_faults(&mut self, base: &mut LowerLayers, table: &mut ItemTable) {
         let config = Arc::clone(&base.cx.config);
         for system in 0..config.systems.len() {
-            let fault = self.links.systems.present_fault(&config, system);
+            let fault = self.links.systems.present_fault(&base.cx, system);
             let trouble = fault.as_ref().map(|fault| fault.problem.clone());
             let transition = self.links.systems.apply(system, fault, base.cx.now);
             if transition == LinkTransition::Unchanged {
@@ -112,15 +112,20 @@ impl SystemFaults {
         systems
     }
 
-    fn present_fault(&self, config: &Config, system: usize) -> Option<SystemFault> {
+    fn present_fault(&self, cx: &Ctx, system: usize) -> Option<SystemFault> {
+        let (config, spec) = (&cx.config, &cx.config.systems[system]);
         if !config.takes_part(config.me, system) {
             return None;
         }
 
-        let Some(script) = config.missing_script(system) else {
-            return self.reported.get(&config.systems[system].name).cloned();
+        let problem = if let Some(script) = config.missing_script(system) {
+            format!("script {script} is missing on this server: install it and run `flip reload`")
+        } else if spec.hooks.is_native && !cx.program_systems.serves(&spec.name) {
+            // A daemon would hold the items, and run nothing.
+            "the system is native, and no program on this server has a handler for it".to_owned()
+        } else {
+            return self.reported.get(&spec.name).cloned();
         };
-        let problem = format!("script {script} is missing on this server: install it and run `flip reload`");
         Some(SystemFault { problem, may_recur: false })
     }
 
@@ -148,6 +153,7 @@ impl SystemFaults {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::Config;
     use crate::interface::Input;
     use crate::testing::cluster::{MS, TestCluster};
 

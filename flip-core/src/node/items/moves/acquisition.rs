@@ -17,6 +17,7 @@ use crate::base::event::ItemState;
 use crate::base::id::ItemRef;
 use crate::base::limits;
 use crate::base::time::Time;
+use crate::catalog::balance::is_balanced_in_rounds;
 use crate::node::channel::ctx::NodeTimer;
 use crate::node::items::Items;
 use crate::node::items::base::LowerLayers;
@@ -138,7 +139,8 @@ impl Items {
         let slot = self.table.slot(at);
         let deadline = slot.known_since + GATHERING_TIMEOUT;
         let is_new = now < deadline && slot.last_holder.is_none() && self.fitness.is_on_probation();
-        if !is_new || cx.config.systems[at.system].items.len() == 1 {
+        let system = &cx.config.systems[at.system];
+        if !is_new || !is_balanced_in_rounds(system) || system.items.len() == 1 {
             return None;
         }
 

@@ -10,7 +10,7 @@
 
 use super::AgreedVoters;
 use crate::catalog::Catalog;
-use crate::config::{Config, EMBEDDED, Server};
+use crate::config::{Config, Server, System};
 use crate::node::replica::ReplicaManager;
 use crate::rules::voters::goal::VoterGoal;
 use crate::rules::voters::spread::FailureDomain;
@@ -55,12 +55,12 @@ impl ReplicaManager {
             add_fallback_spares(&mut goal, config, replica.agreement.agreed_voters.as_ref());
         }
 
-        // Only a cluster that consists of programs that embed flip adapts its number of voters. A
-        // cluster of daemons keeps that number, also if such programs join it.
+        // Only a cluster whose systems were all declared by programs adapts its number of voters. One
+        // with an operator's systems keeps that number, also if such programs join it.
         let has_only_programs = if config.systems.is_empty() {
             self.library_settings().is_some()
         } else {
-            config.systems.iter().all(|system| system.config.contains_key(EMBEDDED))
+            config.systems.iter().all(System::is_declared)
         };
         goal.is_autoscaled = has_only_programs && rules.removes_absent_servers && !rules.file_lists_voters;
         Some(goal)
@@ -104,7 +104,7 @@ impl RoleRules<'_> {
 
         // A note in the catalog marks a spare. A program that embeds flip is a spare even without
         // that note, which may get lost when the catalogs of two clusters are merged.
-        let is_program = server.systems.iter().any(|system| config.systems[*system].is_embedded());
+        let is_program = server.systems.iter().any(|system| config.systems[*system].is_declared());
         let is_marked_spare = !file_lists_voters && (is_program || catalog.has_spare_vote_note(id));
 
         if is_voter_of_file || (!is_marked_spare && catalog.promises_vote(id)) {

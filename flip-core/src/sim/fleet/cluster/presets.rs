@@ -134,6 +134,7 @@ impl TestCluster {
     pub(crate) fn add_member(&mut self, options: &MemberOptions) -> usize {
         let at = self.hosts.len();
         let settings = MemberSettings {
+            priority: None,
             id: &host_id(at),
             cluster: "test",
             addr: SocketAddr::new(host_ip(at), DEFAULT_PORT),

@@ -13,12 +13,16 @@ const FILE_NAME: &str = "trusted";
 
 /// Limits a server to the programs of its file, and to those of `stored` that it has trusted
 /// before. `of_file` is none if the server has a key.
-pub(super) fn restrict(
+pub fn restrict(
     local: &mut LocalSettings,
     of_file: Option<TrustedPrograms>,
     stored: Option<&Catalog>,
-    server_dir: &Path,
+    server_dir: Option<&Path>,
 ) -> io::Result<()> {
+    let Some(server_dir) = server_dir else {
+        of_file.into_iter().for_each(|programs| local.trust_only(programs));
+        return Ok(());
+    };
     let Some(of_file) = of_file else {
         // It would be outdated if the key were ever removed.
         let _ = fs::remove_file(server_dir.join(FILE_NAME));
@@ -36,7 +40,7 @@ pub(super) fn restrict(
 }
 
 /// Adds the programs of a reloaded file, which stay in the catalog when that file is gone.
-pub(super) fn extend(server_dir: &Path, programs: &TrustedPrograms) -> io::Result<()> {
+pub fn extend(server_dir: &Path, programs: &TrustedPrograms) -> io::Result<()> {
     write(server_dir, &programs.union(&read(server_dir)?.unwrap_or_default()))
 }
 

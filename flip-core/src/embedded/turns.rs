@@ -120,7 +120,7 @@ mod tests {
             items: &items,
             replaces: None,
             is_replicated: false,
-            member: Default::default(),
+            member: crate::embedded::DeclaringMember::default(),
         };
 
         let mut turn = ItemTurn::default();

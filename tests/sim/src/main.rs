@@ -76,6 +76,9 @@ struct Cli {
     /// Runs services on shared disks, whose stops take time, fail or hang.
     #[arg(long, group = "mode", conflicts_with = "planted")]
     services: bool,
+    /// Runs daemons and programs with one config file.
+    #[arg(long, group = "mode", conflicts_with = "planted")]
+    mixed: bool,
     /// With --orchestrator: draws only these kinds of disruptions.
     #[arg(long, value_name = "KINDS", value_delimiter = ',', value_parser = disruption, requires = "orchestrator")]
     only: Vec<Disruption>,
@@ -206,6 +209,8 @@ fn simulate(cli: &Cli) -> anyhow::Result<(String, bool)> {
         replay_or_sweep(cli, &Week::Story)
     } else if cli.services {
         replay_or_sweep(cli, &Week::Services)
+    } else if cli.mixed {
+        replay_or_sweep(cli, &Week::Mixed)
     } else if cli.files {
         replay_or_sweep(cli, &Week::Files)
     } else if cli.admin && !cli.planted {

@@ -233,6 +233,8 @@ pub enum Week {
     Files,
     /// Services on shared disks, whose stops take time, fail or hang.
     Services,
+    /// Daemons and programs with one config file.
+    Mixed,
 }
 
 impl Mode for Week {
@@ -262,6 +264,10 @@ impl Mode for Week {
                 let outcome = sim::run_services(*seed, with_timeline);
                 excuses = without_overlaps(outcome.excuses);
                 (outcome.failure, outcome.timeline, vec![("resets", outcome.resets)])
+            }
+            Self::Mixed => {
+                let outcome = sim::run_mixed(*seed, with_timeline);
+                (outcome.failure, outcome.timeline, vec![("failovers", outcome.failovers)])
             }
             Self::Files => {
                 let (outcome, typos) = sim::run_file_edits_counting_typos(*seed, with_timeline);

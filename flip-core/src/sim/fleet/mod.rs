@@ -5,7 +5,7 @@
 //! ```text
 //!  a Mode: churn, orchestrator, ─ start, stop, cut, commands ─► Fleet ─► referee
 //!  admin, survival, story, files, ◄─ Observation ─────────────────┘
-//!  services, the unit tests (`cluster`)
+//!  services, mixed, the unit tests (`cluster`)
 //! ```
 //!
 //! The positions of servers change all the time here, which [`SimWorld`](super::SimWorld) cannot

@@ -211,9 +211,12 @@ impl Fleet {
         let is_leased = entry.policy.isolated == IsolationPolicy::Drop
             && config.systems[call.item.system].kind == SystemKind::Shard;
 
-        let system = &config.systems[call.item.system].name;
-        let cannot_run =
-            machine.program.as_ref().is_some_and(|it| !it.has_handler(system) || token.is_none());
+        let system = &config.systems[call.item.system];
+        let is_embedded = system.is_embedded();
+        let cannot_run = match &machine.program {
+            Some(program) => !program.can_serve(system) || (is_embedded && is_leased && token.is_none()),
+            None => system.hooks.is_native,
+        };
         if call.action == HookAction::Alive && (cannot_run || !machine.services.can_bring_up(entry)) {
             let why =
                 if cannot_run { "there is no handler, or no fencing token for it" } else { "bad interface" };
@@ -250,7 +253,7 @@ impl Fleet {
             if let Some(group) = group {
                 return self.begin_group_hook(at, call, item, (group, was_held));
             }
-            if self.start_handler(at, call.id, id) {
+            if is_embedded && self.start_handler(at, call.id, id) {
                 return;
             }
         } else if call.action == HookAction::Down && self.begin_stop(at, call, &item) {

@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use super::files::{LEADER, SYSTEM};
 use super::handlers::HandlerBehavior;
+use super::startup::read_file;
 use super::{Exit, Fleet, Machine, RunEvent};
 use crate::base::time::Time;
-use crate::embedded::{Declaration, DeclarationKind, EditScope, MemberOptions, item_owner};
+use crate::config::System;
+use crate::embedded::{Declaration, DeclarationKind, DeclaringMember, EditScope, MemberOptions, item_owner};
 use crate::interface::{CommandFailure, FailureKind, Input, ProgramSystems, SystemFault, SystemRole};
 use crate::io::Command;
 use crate::node::Node;
@@ -28,6 +30,8 @@ pub(in crate::sim) struct Program {
     /// How many of the systems this process has declared.
     declared: usize,
     pub(super) options: MemberOptions,
+    /// True if it starts from an operator's file, and so also serves addresses and scripts.
+    pub(super) has_file: bool,
     /// Which entries the next declaration writes.
     scope: EditScope,
     /// The scope after the present attempt, if that gets no answer in time.
@@ -55,6 +59,7 @@ pub(super) struct ProgramSystem {
     kind: DeclarationKind,
     items: Vec<String>,
     replaces: Option<String>,
+    is_replicated: bool,
 }
 
 impl Program {
@@ -73,12 +78,14 @@ impl Program {
                 kind: DeclarationKind::Singleton,
                 items: vec![LEADER.into()],
                 replaces: version.checked_sub(1).map(singleton),
+is_replicated: false,
             },
             ProgramSystem {
                 name: SYSTEM.into(),
                 kind: DeclarationKind::Spread,
                 items: shards.to_vec(),
                 replaces: None,
+is_replicated: false,
             },
         ];
         systems.retain(|_| role == Role::Worker);
@@ -95,12 +102,26 @@ impl Program {
                 abstains: role == Role::Abstainer,
                 ..MemberOptions::default()
             },
+            has_file: false,
             scope: EditScope::Missing,
             scope_to_repeat: EditScope::Missing,
             deadline: None,
             owners: BTreeMap::new(),
             published_revision: None,
         }
+    }
+
+    /// Returns a program of `Cluster::from_file` with handlers for these native systems, of which
+    /// each comes with whether it is replicated. It may also declare the singleton.
+    pub(in crate::sim) fn from_file(native: &[(&str, bool)], has_singleton: bool) -> Self {
+        let mut program = Self { has_file: true, ..Self::new(Role::Worker, 0, &[], None) };
+        program.systems.truncate(usize::from(has_singleton));
+
+        for &(name, is_replicated) in native {
+            let kind = DeclarationKind::Spread;
+            program.systems.push(ProgramSystem { name: name.into(), kind, items: Vec::new(), replaces: None, is_replicated });
+        }
+        program
     }
 
     pub(super) fn restart(&mut self) {
@@ -114,8 +135,9 @@ impl Program {
         self.systems.len()
     }
 
-    pub(super) fn has_handler(&self, system: &str) -> bool {
-        self.role == Role::Worker && self.systems.iter().any(|it| it.name == system)
+    pub(super) fn can_serve(&self, system: &System) -> bool {
+        let has_handler = self.role == Role::Worker && self.systems.iter().any(|it| it.name == system.name);
+        has_handler || (self.has_file && !system.is_embedded())
     }
 
     pub(super) const fn has_declared_all(&self) -> bool {
@@ -185,8 +207,8 @@ impl Fleet {
     /// systems of an earlier process with its id.
     pub(super) fn report_missing_handlers(&mut self, at: usize) {
         let Machine { program: Some(program), config: Some(config), .. } = &self.machines[at] else { return };
-        let listed = config.my().systems.iter().map(|system| &config.systems[*system].name);
-        let missing: Vec<_> = listed.filter(|system| !program.has_handler(system)).cloned().collect();
+        let listed = config.my().systems.iter().map(|system| &config.systems[*system]);
+        let missing: Vec<_> = listed.filter(|system| !program.can_serve(system)).map(|system| system.name.clone()).collect();
 
         for system in missing {
             let fault = Some(SystemFault { problem: "no handler".into(), may_recur: false });
@@ -196,16 +218,18 @@ impl Fleet {
 
     /// Asks for the edits that the next system of a program needs.
     pub(super) fn declare(&mut self, at: usize) {
-        let Machine { program: Some(program), node: Some(node), .. } = &mut self.machines[at] else { return };
-        while let Some(ProgramSystem { name, kind, items, replaces }) = program.systems.get(program.declared)
+        let Machine { program: Some(program), node: Some(node), file, .. } = &mut self.machines[at] else { return };
+        let file = program.has_file.then(|| read_file(file).config);
+
+        while let Some(ProgramSystem { name, kind, items, replaces, is_replicated }) = program.systems.get(program.declared)
         {
             let declaration = Declaration {
                 name,
                 kind: *kind,
                 items,
                 replaces: replaces.as_deref(),
-                is_replicated: false,
-                member: Default::default(),
+                is_replicated: *is_replicated,
+                member: DeclaringMember { file: file.as_ref(), has_priority: false },
             };
             let edits = declaration.edits(node.config(), program.scope).expect("all programs are the same");
             if edits.is_empty() {

@@ -8,7 +8,7 @@ use rand::RngExt;
 
 use super::disk::{DISK_FULL, Disk};
 use super::network::ConnectionPurpose;
-use super::{Exit, Fleet, Observation, RunEvent};
+use super::{Exit, Fleet, Machine, Observation, RunEvent};
 use crate::catalog;
 use crate::config::{self, ClusterKey, ConfigOverrides, ConfigSource};
 use crate::embedded::{MemberOptions, MemberSettings};
@@ -125,12 +125,14 @@ impl Fleet {
     }
 
     fn begin_lifecycle(&mut self, at: usize, mut file: ServerFile) {
-        if let Some(program) = &self.machines[at].program {
-            let has_state_dir = self.machines[at].has_state_dir;
-            MemberSettings::mark_as_library(
-                &mut file.local,
-                MemberOptions { has_state_dir, ..program.options },
-            );
+        let Machine { program, has_state_dir, .. } = &self.machines[at];
+        match program {
+            Some(program) if program.has_file => file.local.is_stateless = !has_state_dir,
+            Some(program) => {
+                let options = MemberOptions { has_state_dir: *has_state_dir, ..program.options };
+                MemberSettings::mark_as_library(&mut file.local, options);
+            }
+            None => {}
         }
 
         let machine = &self.machines[at];
@@ -219,7 +221,7 @@ impl Fleet {
             entropy: self.rng.random(),
         });
         let mut setup = NodeSetup { protocol: machine.protocol.replace(setup.protocol), ..setup };
-        setup.host.inspects_host = machine.program.is_none();
+        setup.host.inspects_host = machine.program.as_ref().is_none_or(|program| program.has_file);
         self.install_node(at, setup);
 
         self.store_start(at, generation);

@@ -17,6 +17,7 @@ fn a_planted_second_holder_fails_every_mode() {
     assert!(finds_second_holder(&Churn));
     assert!(finds_second_holder(&Orchestrator { left_out: Vec::new() }));
     assert!(finds_second_holder(&Week::Files));
+    assert!(finds_second_holder(&Week::Mixed));
     assert!(finds_second_holder(&Week::Story));
     assert!(finds_second_holder(&Week::Survival));
 }

@@ -1,4 +1,5 @@
-//! Serves the items of the native system `tenants`. The README has its `cluster.json`.
+//! Serves the items of the native system `tenants`. Run it in this folder, which has its
+//! `cluster.json`.
 
 use flip::{BoxError, Cluster, Lease};
 

@@ -1,7 +1,8 @@
-//! Members, a leader and shards for Rust processes that come and go.
+//! flip in your own program: the systems of a `cluster.json` with handlers in Rust, and members, a
+//! leader and shards for processes that come and go.
 //!
-//! There is no store and no first process: all start with the same name, secret and seeds. To own
-//! an item is to hold a `Lease`, and no two members hold it at once,
+//! There is no store and no first process. To own an item is to hold a `Lease`, and no two members
+//! hold it at once,
 //! [under these conditions](#conditions). The module `flip_core::glossary` explains the terms.
 //!
 //! ```toml
@@ -10,7 +11,48 @@
 //! tokio = { version = "1", features = ["full"] }
 //! ```
 //!
+//! ## A config file
+//!
+//! With the feature `file`, `Cluster::from_file` starts a server of the daemon's config file. The
+//! program has the hooks of each system with `"alive": "native"`:
+//!
+//! ```rust,no_run
+//! use flip::{BoxError, Cluster, Lease};
+//! use tokio::io::AsyncWriteExt;
+//! use tokio::net::TcpStream;
+//!
+//! #[derive(serde::Deserialize)]
+//! struct Settings { upstream: String }
+//!
+//! async fn alive(tenant: Lease<String>) -> Result<TcpStream, BoxError> {
+//!     let mut stream = TcpStream::connect(tenant.config::<Settings>()?.upstream).await?;
+//!     stream.write_all(format!("{} {}\n", tenant.item(), tenant.token()).as_bytes()).await?;
+//!     Ok(stream)
+//! }
+//!
+//! async fn down(_: Lease<String>, mut stream: TcpStream) -> Result<(), BoxError> {
+//!     Ok(stream.shutdown().await?)
+//! }
+//!
+//! # #[cfg(not(feature = "file"))]
+//! # fn main() {}
+//! # #[cfg(feature = "file")]
+//! #[tokio::main]
+//! async fn main() -> Result<(), BoxError> {
+//!     let cluster = Cluster::from_file("cluster.json").join().await?;
+//!     let tenants = cluster.system("tenants").serve(alive, down).await?;
+//!     tenants.system().add("acme".into()).await?;
+//!     Ok(cluster.leave_on_signal().await?)
+//! }
+//! ```
+//!
+//! The items go to the servers by the file's priorities, as those of a script do. The features `ip`,
+//! `lua` and `checks` run the file's addresses, scripts and health checks in the same node.
+//! `docs/embedding.md` in the repository has such files.
+//!
 //! ## Members
+//!
+//! Without a file, all processes start with the same name, secret and seeds:
 //!
 //! ```rust,no_run
 //! use std::env::var;
@@ -113,6 +155,8 @@
 //!
 //! | you have | call |
 //! | --- | --- |
+//! | a system of the config file | `Cluster::system`, then `serve` or `run` |
+//! | items that run on every member | the same, with `replicated` |
 //! | one leader | `Cluster::singleton`, or `try_singleton` if its handler uses `?` |
 //! | keys that map to a fixed number of shards | `Cluster::shards` |
 //! | named items, also some that come and go | `Cluster::spread` |
@@ -160,14 +204,15 @@
 //! | it fails or panics three times, or exceeds its `warm_up` | another member gets the item; this one tries again after 30 s, and ever less often |
 //! | it fails on a member that has just joined | the item goes back at once, and that member does not get ready |
 //! | it calls `Lease::resign` | the item moves as planned |
-//! | the program blocks its runtime | nothing moves, because flip has a thread of its own; with `Builder::deadlock_timeout`, all items do |
+//! | the program blocks its runtime, or its log | nothing moves, because flip has a thread of its own; with `Builder::deadlock_timeout`, all items do |
 //! | a voter leaves or dies | another member gets its vote within seconds |
 //! | **most voters die at once** | nobody holds a lease, and the others report `Change::Isolated`; see below |
 //! | two clusters with one name and secret meet | they become one within 10 s, with the additions and removals of both; handlers with a lower token start again |
 //! | a member declares another number of shards | it gets `ErrorKind::Conflict`, and serves none; see `SystemBuilder::replaces` |
 //! | a process has another secret | `join` waits, and logs why; see `Builder::also_accept` |
 //!
-//! A cluster has three voters, or five once it has five members. One that has begun alone keeps its
+//! In a cluster with a config file, the voters are those of the file. Any other
+//! cluster has three voters, or five once it has five members. One that has begun alone keeps its
 //! one voter until it has three members. So three members survive one death at a time, and five
 //! survive two. Once any member serves a system, those that serve none vote only to make up three.
 //! Members with `Builder::votes(false)` never vote. The voters are spread over the zones that
@@ -214,7 +259,8 @@
 //! ## What it brings along
 //!
 //! - It needs tokio and a Unix. It is tested on Linux, and known to compile for macOS and FreeBSD.
-//! - It adds about 60 crates to those of tokio.
+//!   Its features need Linux, and `lua` a C++ compiler.
+//! - Without features, it adds about 60 crates to those of tokio.
 //! - **It turns on `preserve_order` and `float_roundtrip` of serde_json, for your whole program.**
 //!   So `json!({"b": 1, "a": 2})` keeps its order and is no longer sorted. That changes hashes and
 //!   snapshots of JSON; `Value::sort_all_objects` gives the old order.

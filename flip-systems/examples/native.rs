@@ -1,4 +1,4 @@
-//! A system in Rust, with `alive` and `down`. docs/embedding.md has its `cluster.json`.
+//! A system in Rust, with `alive` and `down`. examples/embed has its `cluster.json`.
 
 use flip_systems::system::{Context, HookFuture, ObserveFuture};
 use flip_systems::{Flip, Registry, System};

@@ -3,6 +3,8 @@
 mod bad_input;
 #[cfg(feature = "file")]
 mod config_file;
+#[cfg(feature = "file")]
+mod manual;
 mod routing;
 mod slow_log;
 mod sockets;

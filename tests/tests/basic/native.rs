@@ -1,4 +1,4 @@
-//! The system in Rust of `docs/embedding.md`, as three processes on loopback.
+//! The system in Rust of `examples/embed/README.md`, as three processes on loopback.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
@@ -13,7 +13,7 @@ use crate::process::{Process, TIMEOUT};
 
 /// Returns the page's config, with ports that are free.
 fn config() -> String {
-    let page = include_str!("../../../docs/embedding.md");
+    let page = include_str!("../../../examples/embed/README.md");
     let block = page.split("```json\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
     let ports = ["7001", "7002", "7003"].into_iter();
     ports.fold(block.to_owned(), |text, port| {

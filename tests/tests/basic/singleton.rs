@@ -1,4 +1,4 @@
-//! The example that `docs/embedding.md` starts, as three processes on loopback.
+//! The example `singleton` of flip-cluster, as three processes on loopback.
 
 use std::process::Command;
 

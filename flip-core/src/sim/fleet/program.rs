@@ -78,14 +78,14 @@ impl Program {
                 kind: DeclarationKind::Singleton,
                 items: vec![LEADER.into()],
                 replaces: version.checked_sub(1).map(singleton),
-is_replicated: false,
+                is_replicated: false,
             },
             ProgramSystem {
                 name: SYSTEM.into(),
                 kind: DeclarationKind::Spread,
                 items: shards.to_vec(),
                 replaces: None,
-is_replicated: false,
+                is_replicated: false,
             },
         ];
         systems.retain(|_| role == Role::Worker);
@@ -119,7 +119,13 @@ is_replicated: false,
 
         for &(name, is_replicated) in native {
             let kind = DeclarationKind::Spread;
-            program.systems.push(ProgramSystem { name: name.into(), kind, items: Vec::new(), replaces: None, is_replicated });
+            program.systems.push(ProgramSystem {
+                name: name.into(),
+                kind,
+                items: Vec::new(),
+                replaces: None,
+                is_replicated,
+            });
         }
         program
     }
@@ -208,7 +214,8 @@ impl Fleet {
     pub(super) fn report_missing_handlers(&mut self, at: usize) {
         let Machine { program: Some(program), config: Some(config), .. } = &self.machines[at] else { return };
         let listed = config.my().systems.iter().map(|system| &config.systems[*system]);
-        let missing: Vec<_> = listed.filter(|system| !program.can_serve(system)).map(|system| system.name.clone()).collect();
+        let missing: Vec<_> =
+            listed.filter(|system| !program.can_serve(system)).map(|system| system.name.clone()).collect();
 
         for system in missing {
             let fault = Some(SystemFault { problem: "no handler".into(), may_recur: false });
@@ -218,10 +225,13 @@ impl Fleet {
 
     /// Asks for the edits that the next system of a program needs.
     pub(super) fn declare(&mut self, at: usize) {
-        let Machine { program: Some(program), node: Some(node), file, .. } = &mut self.machines[at] else { return };
+        let Machine { program: Some(program), node: Some(node), file, .. } = &mut self.machines[at] else {
+            return;
+        };
         let file = program.has_file.then(|| read_file(file).config);
 
-        while let Some(ProgramSystem { name, kind, items, replaces, is_replicated }) = program.systems.get(program.declared)
+        while let Some(ProgramSystem { name, kind, items, replaces, is_replicated }) =
+            program.systems.get(program.declared)
         {
             let declaration = Declaration {
                 name,

@@ -29,7 +29,9 @@ impl MixedPlan {
         let server_count = if rng.random_bool(0.1) { 11 } else { rng.random_range(3..=6) };
         let is_program: Vec<_> = (0..server_count).map(|at| at < 2 || rng.random_bool(0.6)).collect();
         let mut native_systems = NATIVE_SYSTEMS.to_vec();
-        native_systems.retain(|(name, is_replicated)| *name == TENANTS || rng.random_bool(if *is_replicated { 0.6 } else { 0.3 }));
+        native_systems.retain(|(name, is_replicated)| {
+            *name == TENANTS || rng.random_bool(if *is_replicated { 0.6 } else { 0.3 })
+        });
 
         let mut systems = Map::new();
         for (name, _) in &native_systems {
@@ -40,13 +42,16 @@ impl MixedPlan {
             systems.insert("ip".into(), draw_addresses(rng));
         }
         if rng.random_bool(0.2) {
-            let system = json!({"alive": "memory_up", "down": "memory_down", "isolated": "drop", "data": ["hooked"]});
+            let system =
+                json!({"alive": "memory_up", "down": "memory_down", "isolated": "drop", "data": ["hooked"]});
             systems.insert("hooks".into(), system);
         }
 
-        let servers = (0..server_count).map(|at| (name_of(at), draw_server(rng, at, is_program[at], &systems)));
+        let profile = ["fast", "balanced", "balanced", "lan"].choose(rng);
+        let servers =
+            (0..server_count).map(|at| (name_of(at), draw_server(rng, at, is_program[at], &systems)));
         let file = json!({
-            "profile": ["fast", "balanced", "balanced", "lan"].choose(rng),
+            "profile": profile,
             "servers": Value::from_iter(servers),
             "cluster": {"system": systems},
         });

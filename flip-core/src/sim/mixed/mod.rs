@@ -70,7 +70,11 @@ pub fn run_mixed(seed: u64, with_timeline: bool) -> MixedOutcome {
         cluster.settle();
         failovers += cluster.judge_failover();
     }
-    MixedOutcome { failovers, failure: cluster.fleet.failure(), timeline: cluster.fleet.timeline.unwrap_or_default() }
+    MixedOutcome {
+        failovers,
+        failure: cluster.fleet.failure(),
+        timeline: cluster.fleet.timeline.unwrap_or_default(),
+    }
 }
 
 struct MixedCluster {
@@ -90,7 +94,9 @@ impl MixedCluster {
     fn new(seed: u64, with_timeline: bool) -> Self {
         let mut fleet = Fleet::new(seed, with_timeline);
         let plan = MixedPlan::draw(&mut fleet.rng);
-        fleet.note(None, || format!("{}; programs: {:?}, stateless: {:?}", plan.file, plan.is_program, plan.stateless));
+        fleet.note(None, || {
+            format!("{}; programs: {:?}, stateless: {:?}", plan.file, plan.is_program, plan.stateless)
+        });
 
         for (at, is_program) in plan.is_program.iter().enumerate() {
             let mut file = plan.file.clone();
@@ -98,7 +104,8 @@ impl MixedCluster {
             fleet.add_machine(name_of(at), address_of(at), file.to_string());
 
             let machine = &mut fleet.machines[at];
-            machine.program = is_program.then(|| Program::from_file(&plan.native_systems, plan.has_singleton));
+            machine.program =
+                is_program.then(|| Program::from_file(&plan.native_systems, plan.has_singleton));
             machine.has_state_dir = plan.stateless != Some(at);
             fleet.start(at);
         }
@@ -116,13 +123,16 @@ impl MixedCluster {
             }
             2 => self.fleet.leave(at),
             3 | 4 => {
-                let is_inside = Vec::from_iter((0..count).map(|it| it == at || self.fleet.rng.random_bool(0.2)));
+                let is_inside =
+                    Vec::from_iter((0..count).map(|it| it == at || self.fleet.rng.random_bool(0.2)));
                 let is_one_way = self.fleet.rng.random_bool(0.2);
                 self.fleet.partition(|it| is_inside.get(it) == Some(&true), is_one_way);
             }
             5 => self.fleet.network.loss_percent = self.fleet.rng.random_range(5..30),
             6 => self.fleet.heal_network(),
-            7 => self.fleet.feed(at, Input::Command { request: 1, command: Command::Drain { server: name_of(at) } }),
+            7 => self
+                .fleet
+                .feed(at, Input::Command { request: 1, command: Command::Drain { server: name_of(at) } }),
             _ => self.edit(at),
         }
 
@@ -138,11 +148,16 @@ impl MixedCluster {
         let edits = match self.fleet.rng.random_range(0..5) {
             0 => vec![Edit::SetItem { system, value: json!(format!("added{}", self.edit_count)), new: true }],
             1 => {
-                let items = Vec::from_iter(config.systems.iter().filter(|it| it.name == TENANTS).flat_map(|it| it.items.iter()));
+                let items = Vec::from_iter(
+                    config.systems.iter().filter(|it| it.name == TENANTS).flat_map(|it| it.items.iter()),
+                );
                 let Some(item) = items.choose(&mut self.fleet.rng) else { return };
                 vec![Edit::RemoveItem { system, item: item.name.clone() }]
             }
-            2 => vec![Edit::ChangeSystem { name: system, change: change_of("config", json!({"round": self.edit_count})) }],
+            2 => vec![Edit::ChangeSystem {
+                name: system,
+                change: change_of("config", json!({"round": self.edit_count})),
+            }],
             _ => self.toggle_addresses(&config),
         };
         self.fleet.note(Some(at), || format!("{edits:?}"));
@@ -181,7 +196,8 @@ impl MixedCluster {
             self.pass_time(REST_PERIOD * 2);
         }
         for at in self.fleet.running() {
-            self.fleet.feed(at, Input::Command { request: 1, command: Command::Undrain { server: name_of(at) } });
+            self.fleet
+                .feed(at, Input::Command { request: 1, command: Command::Undrain { server: name_of(at) } });
         }
     }
 
@@ -218,7 +234,10 @@ impl MixedCluster {
             let holders = self.fleet.holders(name);
             let is_served = match config.systems[at.system].kind {
                 SystemKind::Replicate => holders == candidates,
-                SystemKind::Shard => holders.len() == candidates.len().min(1) && holders.iter().all(|it| candidates.contains(it)),
+                SystemKind::Shard => {
+                    holders.len() == candidates.len().min(1)
+                        && holders.iter().all(|it| candidates.contains(it))
+                }
             };
             if !is_served {
                 return Some(("served", format!("{name} is on {holders:?}, and may be on {candidates:?}")));
@@ -246,12 +265,19 @@ impl MixedCluster {
         for (system, homes) in Homes::of_all(&twin).enumerate() {
             for item in 0..twin.systems[system].items.len() {
                 let at = ItemRef { system, item };
-                let Some(home) = homes.of(item).filter(|_| twin.systems[system].kind == SystemKind::Shard) else { continue };
-                let (name, is_native) = (&twin.item_at(at).name, self.plan.file["cluster"]["system"][&twin.systems[system].name]["alive"] == "native");
+                let Some(home) = homes.of(item).filter(|_| twin.systems[system].kind == SystemKind::Shard)
+                else {
+                    continue;
+                };
+                let (name, is_native) = (
+                    &twin.item_at(at).name,
+                    self.plan.file["cluster"]["system"][&twin.systems[system].name]["alive"] == "native",
+                );
 
                 let holders = self.fleet.holders(name);
                 if holders != [home] && (self.plan.is_program[home] || !is_native) {
-                    self.fleet.fail("same homes", format!("{name} is on {holders:?}, and its home is {home}"));
+                    self.fleet
+                        .fail("same homes", format!("{name} is on {holders:?}, and its home is {home}"));
                 }
             }
         }
@@ -268,14 +294,19 @@ impl MixedCluster {
         let mut orphans = Vec::from_iter(config.item_refs());
         orphans.retain(|at| {
             let is_sharded = config.systems[at.system].kind == SystemKind::Shard;
-            is_sharded && held.contains(&config.item_at(*at).name) && !self.candidates(&config, *at).is_empty()
+            is_sharded
+                && held.contains(&config.item_at(*at).name)
+                && !self.candidates(&config, *at).is_empty()
         });
         let count = orphans.len();
 
         while let Some(at) = orphans.iter().copied().min_by_key(|at| failover_limit(&config, *at)) {
             if self.fleet.now.since(died_at) > failover_limit(&config, at) {
                 let (name, limit) = (&config.item_at(at).name, failover_limit(&config, at));
-                self.fleet.fail("failover", format!("{name} has no holder {limit:?} after the death of {}", name_of(victim)));
+                self.fleet.fail(
+                    "failover",
+                    format!("{name} has no holder {limit:?} after the death of {}", name_of(victim)),
+                );
                 self.pass_time(REST_PERIOD);
                 break;
             }

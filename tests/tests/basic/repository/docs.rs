@@ -190,13 +190,27 @@ fn the_first_configs_that_a_user_sees_load_without_a_warning() {
 #[test]
 fn the_pages_show_programs_that_cargo_compiles() {
     for (page, example) in [
-        ("README.md", "flip-cluster/examples/hello.rs"),
-        ("docs/embedding.md", "flip-systems/examples/native.rs"),
+        ("README.md", "flip-cluster/examples/tenants.rs"),
+        ("docs/embedding.md", "flip-cluster/examples/hello.rs"),
+        ("examples/embed/README.md", "flip-systems/examples/native.rs"),
     ] {
         let source = read(example);
         let (_comment, program) = source.split_once("\n\n").expect("a program");
         assert!(read(page).contains(&format!("```rust\n{program}```")), "copy {example} to {page} again");
     }
+}
+
+#[test]
+fn the_pages_on_embedding_quote_files_that_tests_run() {
+    let page = read("docs/embedding.md");
+    let sources =
+        ["examples/hello.rs", "tests/basic/manual.rs"].map(|file| read(&format!("flip-cluster/{file}")));
+    for (quote, _) in page.split("```rust\n").skip(1).filter_map(|rest| rest.split_once("```")) {
+        assert!(sources.iter().any(|source| source.contains(quote)), "no test has:\n{quote}");
+    }
+
+    assert!(page.contains(&read("examples/edge/cluster.json")));
+    assert!(read("README.md").contains(&read("flip-cluster/examples/cluster.json")));
 }
 
 #[test]

@@ -103,7 +103,14 @@ const FOLDERS: [Folder; 11] = [
     Folder {
         package: "flip-runtime",
         path: &[],
-        layers: &["log os text_file", "net", "clock", "environment state", "driver join", "lifecycle"],
+        layers: &[
+            "log os text_file",
+            "net program",
+            "clock",
+            "environment state",
+            "driver join",
+            "lifecycle",
+        ],
     },
     Folder {
         package: "flip-systems",

@@ -1,4 +1,4 @@
-//! The program of the README. Its ports are fixed, so it needs a network of its own.
+//! The leader of `docs/embedding.md`. Its ports are fixed, so it needs a network of its own.
 
 use std::time::Duration;
 

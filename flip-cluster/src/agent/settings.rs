@@ -18,8 +18,8 @@ use flip_core::internal::{MemberOptions, MemberSettings, MemberTiming, ServerFil
 use flip_core::wire::ring::key_id;
 
 use super::identity;
-use crate::builder::Profile;
 use crate::error::Error;
+use crate::profile::Profile;
 use crate::test::Network;
 
 const DEADLOCK_TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(3600);

@@ -244,8 +244,8 @@ fn recording_registry(calls: &Arc<CallLog>, drift: &Arc<std::sync::Mutex<Option<
 
 /// An item stays with its object while hooks see no difference, and reports about it reach it
 /// wherever it stands in the config.
-#[test]
-fn items_keep_their_instance_while_others_are_added_and_removed() {
+#[tokio::test]
+async fn items_keep_their_instance_while_others_are_added_and_removed() {
     let calls = Arc::new(CallLog::default());
     let drift = Arc::default();
     let registry = recording_registry(&calls, &drift);

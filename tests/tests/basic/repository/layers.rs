@@ -18,7 +18,7 @@ const FOLDERS: [Folder; 11] = [
         package: "flip-cluster",
         path: &[],
         layers: &[
-            "error health member",
+            "error health member profile",
             "lease message",
             "test",
             "agent",

@@ -5,7 +5,7 @@
 //! paths, so that `flip reload` can read them again ([`ConfigFiles::reread`]).
 //!
 //! A config either lists all `servers`, or is a *join config*. That describes only this server and
-//! where to find the cluster; the rest comes from the catalog. A *native* handler is one that the
+//! where to find the cluster; the rest comes from the catalog. A *registered* handler is one that the
 //! embedding program has registered in Rust, so its name in a config is not that of a script.
 
 mod joining;
@@ -138,7 +138,7 @@ pub struct ConfigFiles {
     host_name: String,
     script_names: ScriptNames,
     /// The names of the program's own handlers.
-    native_handlers: Vec<String>,
+    registered_handlers: Vec<String>,
     /// The cluster's key from the first time that the config was read.
     key: Option<ClusterKey>,
 }
@@ -329,7 +329,7 @@ pub fn open(
     let shared_text = text;
     let text =
         text_for_server(shared_text.clone(), server_id.as_deref(), &host_name).map_err(ReadError::File)?;
-    let native_handlers: Vec<_> = registry.known().map(str::to_owned).collect();
+    let registered_handlers: Vec<_> = registry.known().map(str::to_owned).collect();
     Ok(ConfigFiles {
         path: path.to_owned(),
         dir: install_path.parent().unwrap_or(Path::new("")).to_owned(),
@@ -339,8 +339,8 @@ pub fn open(
         is_elsewhere,
         server_dir: None,
         host_name,
-        script_names: script_names(&text, &native_handlers),
-        native_handlers,
+        script_names: script_names(&text, &registered_handlers),
+        registered_handlers,
         shared_text: (shared_text != text).then_some(shared_text),
         text,
         key: None,
@@ -369,10 +369,10 @@ fn address_towards(member: &SeedAddress) -> Option<IpAddr> {
     (member.host.as_str(), member.port).to_socket_addrs().ok()?.find_map(source_address)
 }
 
-/// Returns the scripts that a config names, without the native handlers.
-fn script_names(text: &str, native: &[String]) -> ScriptNames {
+/// Returns the scripts that a config names, without the registered handlers.
+fn script_names(text: &str, registered: &[String]) -> ScriptNames {
     let mut names = config::script_names(&ConfigSource { file: "", text });
-    names.names.retain(|name| !native.contains(name));
+    names.names.retain(|name| !registered.contains(name));
     names
 }
 

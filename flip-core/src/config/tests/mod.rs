@@ -1,5 +1,6 @@
 //! Tests with whole files: the results are configs, or rendered problems.
 
+mod native;
 mod original;
 mod privileges;
 mod problems;

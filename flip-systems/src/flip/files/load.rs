@@ -1,7 +1,7 @@
 //! Turns the text of a config into a `ConfigBundle`: reads the key file, compiles the scripts, and
 //! lets flip-core parse and validate the text with them. It runs at the start and at each reload.
 //!
-//! A *native* handler is one that the embedding program has registered in Rust, so its name in a
+//! A *registered* handler is one that the embedding program has in Rust, so its name in a
 //! config is not that of a script. A *join config* describes only this server and where to find the
 //! cluster.
 
@@ -60,12 +60,12 @@ impl ConfigFiles {
     pub(super) fn load_alone(&self, key_file: Option<&[u8]>) -> Result<ConfigBundle, Vec<ConfigProblem>> {
         let mut scripts = Scripts::for_config_in(&self.dir);
         let lookups = self.load_scripts(&mut scripts);
-        // The parser knows only flip's own handlers and scripts. So each native handler is
+        // The parser knows only flip's own handlers and scripts. So each registered handler is
         // presented to it as a script that exists, and serves any hook.
-        let native =
-            self.native_handlers.iter().map(|name| NamedScript { name, found: ScriptFileStatus::Body });
+        let registered =
+            self.registered_handlers.iter().map(|name| NamedScript { name, found: ScriptFileStatus::Body });
         let found = lookups.iter().map(|(name, lookup)| NamedScript { name, found: lookup.status() });
-        let named_scripts: Vec<_> = native.chain(found).collect();
+        let named_scripts: Vec<_> = registered.chain(found).collect();
 
         let file_name = self.file();
         let source = self.source(&file_name);
@@ -114,7 +114,9 @@ impl ConfigFiles {
         // all scripts of the directory are loaded.
         let mut others = BTreeSet::from_iter(script::list(&dir));
         others.extend(script::built_in_names());
-        others.retain(|name| !self.script_names.names.contains(name) && !self.native_handlers.contains(name));
+        others.retain(|name| {
+            !self.script_names.names.contains(name) && !self.registered_handlers.contains(name)
+        });
 
         let mut lookups = Vec::new();
         for name in self.script_names.names.iter().cloned().chain(others) {

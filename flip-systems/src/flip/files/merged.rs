@@ -162,7 +162,7 @@ impl ConfigFiles {
         let text = file_text(&Value::Object(root));
 
         let files = Self {
-            script_names: script_names(&text, &self.native_handlers),
+            script_names: script_names(&text, &self.registered_handlers),
             text,
             origin: TextOrigin::Merged,
             id: Some(local.id.clone()),

@@ -44,7 +44,7 @@ impl ConfigFiles {
         let text = text_for_server(text, self.id.as_deref(), &self.host_name).map_err(|why| vec![why])?;
         let key = self.read_key_again(&text).map_err(|why| vec![why])?;
 
-        let mut names = script_names(&text, &self.native_handlers);
+        let mut names = script_names(&text, &self.registered_handlers);
         if config::is_join_config(&text) {
             // The systems come from the cluster's catalog, so the scripts known before are kept.
             let known_before: Vec<_> =
@@ -98,7 +98,7 @@ impl ConfigFiles {
         local: &mut LocalSettings,
     ) -> Result<Scripts, Vec<String>> {
         self.script_names = catalog::script_names(catalog, local);
-        self.script_names.names.retain(|name| !self.native_handlers.contains(name));
+        self.script_names.names.retain(|name| !self.registered_handlers.contains(name));
 
         let ConfigBundle { scripts, known, .. } = self.load(Some(PLACEHOLDER_KEY)).map_err(error_lines)?;
         *local = local.clone().with_scripts(known);

@@ -34,7 +34,7 @@ fn a_sweep_of_no_seeds_fails() {
 
 #[test]
 fn every_mode_sweeps_for_a_time_and_prints_its_first_seed() {
-    for mode in ["admin", "churn", "orchestrator", "survival", "files", "story"] {
+    for mode in ["admin", "churn", "orchestrator", "survival", "files", "story", "mixed"] {
         let output = flip_sim(&format!("--{mode} --no-corpus --hours 0.00005 --from 7 --jobs 1"));
         let printed = String::from_utf8_lossy(&output.stdout);
         assert!(printed.contains(" seeds from 7"), "{mode}: {output:?}");

@@ -1,7 +1,7 @@
 //! Host names in a catalog that servers share, while each has its own answers.
 
 use super::{SECOND, TestCluster};
-use crate::catalog::OLDEST_PEER_VERSION;
+use crate::catalog::{FEATURE_VERSION, OLDEST_PEER_VERSION};
 use crate::wire::message::FeatureVersion;
 
 impl TestCluster {
@@ -69,4 +69,10 @@ fn a_peer_that_is_too_old_is_named_and_stays_up_and_edits_wait_for_it() {
     state_version(&mut cluster, OLDEST_PEER_VERSION);
     assert!(cluster[0].status(cluster.now).healthy());
     cluster.answer(0, NAMED).expect("the last release follows");
+
+    let native = r#"[{"set_system": {"name": "tenants", "value": {"alive": "native"}}}]"#;
+    let why = cluster.answer(0, native).expect_err("b would look for a script");
+    assert!(why.contains("tenants is native, which the older flip on b cannot read"), "{why}");
+    state_version(&mut cluster, FEATURE_VERSION);
+    cluster.answer(0, native).expect("all read it");
 }

@@ -5,7 +5,7 @@ use std::fmt::{self, Display};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use flip_core::internal::{MEMBER_FACT, MemberTiming, ZONE_FACT};
+use flip_core::internal::{MEMBER_FACT, ZONE_FACT};
 
 use crate::agent::{AgentHandle, AgentRef, Settings};
 use crate::cluster::Cluster;

@@ -100,7 +100,7 @@ pub(crate) enum Request {
     /// Adds a system, unless this process has it already.
     Declare {
         name: String,
-        system: DeclaredSystem,
+        system: Box<DeclaredSystem>,
         other_versions: Vec<String>,
         reply: Reply,
     },
@@ -292,7 +292,7 @@ impl Agent {
             }
             Request::Declare { name, system, other_versions, reply } => {
                 // The caller may be gone, and has then asked to stop the system.
-                let _ = reply.send(self.declare(driver, name, system, &other_versions));
+                let _ = reply.send(self.declare(driver, name, *system, &other_versions));
             }
             Request::Stop { system, view, reply } => self.stop(driver, &system, &view, reply),
             Request::Broadcast(data) => {

@@ -51,9 +51,11 @@ impl Site {
     }
 }
 
+type Leases = BTreeMap<(String, String), Lease<String>>;
+
 /// The leases that `alive` has got, by item and member.
 #[derive(Clone, Default)]
-struct Board(Arc<Mutex<BTreeMap<(String, String), Lease<String>>>>);
+struct Board(Arc<Mutex<Leases>>);
 
 impl Board {
     async fn serve(&self, cluster: &Cluster, system: SystemBuilder<String>) -> System<String> {

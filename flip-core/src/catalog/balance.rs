@@ -213,7 +213,7 @@ impl<S: BalanceSource> Round<'_, S> {
         let (Some(fewest), Some(most)) = (member_loads.clone().min(), member_loads.max()) else {
             return false;
         };
-        most > fewest + 1 || self.priority_inversion(&self.members, &loads).is_some()
+        most > fewest + 1 || self.priority_inversion(&self.members, loads).is_some()
     }
 
     /// Returns a member that has more items than one with a better priority, and that other one.

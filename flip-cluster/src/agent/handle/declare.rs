@@ -79,7 +79,12 @@ impl AgentHandle {
 
         let mut guard = StopUnlessDone { agent: self, name, view: Some(Arc::clone(&system.view)) };
         let (reply, response) = oneshot::channel();
-        self.send(Request::Declare { name: name.to_owned(), system, other_versions, reply });
+        self.send(Request::Declare {
+            name: name.to_owned(),
+            system: Box::new(system),
+            other_versions,
+            reply,
+        });
         response.await.map_err(|_| self.stopped_error())??;
 
         // An observer gets none of the items, so it makes no edits.

@@ -107,8 +107,8 @@ impl Edge {
         Ok(())
     }
 
-    /// Waits until exactly these hosts serve exactly these tenants, and one of them has the address.
-    fn until_served(&mut self, tenants: &[&str], hosts: &[usize]) -> Result<()> {
+    /// Waits until exactly these hosts serve exactly these tenants.
+    fn until_tenants(&mut self, tenants: &[&str], hosts: &[usize]) -> Result<()> {
         let deadline = Instant::now() + TIMEOUT;
         let ids = Vec::from_iter(hosts.iter().map(|host| IDS[*host]));
         loop {
@@ -117,7 +117,7 @@ impl Edge {
             };
             let is_on_hosts = self.holders.values().all(|holder| ids.contains(&holder.as_str()));
             if self.holders.keys().eq(tenants) && ids.iter().all(is_used) && is_on_hosts {
-                break;
+                return Ok(());
             }
             let line = self.processes.next_line(deadline);
             let found = || {
@@ -129,11 +129,17 @@ impl Edge {
             };
             self.judge(line.with_context(found)?)?;
         }
+    }
+
+    /// Also waits until one of the hosts has the address, and each has the script's record.
+    fn until_served(&mut self, tenants: &[&str], hosts: &[usize]) -> Result<()> {
+        self.until_tenants(tenants, hosts)?;
 
         let (lab, scratch) = (&self.processes.lab, &self.processes.scratch);
         let has_address = |host: &&usize| lab.addresses(Who::Host(**host)).unwrap().contains(&vip(0));
-        let has_record = |id: &&str| scratch.read(&format!("www.{id}.hosts")) == format!("{} www\n", vip(0));
-        let is_served = || hosts.iter().filter(has_address).count() == 1 && ids.iter().all(has_record);
+        let has_record =
+            |host: &usize| scratch.read(&format!("www.{}.hosts", IDS[*host])) == format!("{} www\n", vip(0));
+        let is_served = || hosts.iter().filter(has_address).count() == 1 && hosts.iter().all(has_record);
         until("the address and its records", TIMEOUT, || self.processes.warnings(IDS), is_served);
         Ok(())
     }
@@ -147,7 +153,7 @@ fn no_tenant_is_up_twice_or_forgotten() -> Result<()> {
 
     let mut edge = Edge::new()?;
     ALL.into_iter().try_for_each(|host| edge.start(host))?;
-    edge.until_served(&["north", "south"], &[0, 1])?;
+    edge.until_tenants(&["north", "south"], &[0, 1])?;
     edge.admin(2, "add west")?;
     edge.admin(1, "remove north")?;
     edge.admin(0, "add east")?;

@@ -74,7 +74,8 @@ fn tenants_fail_over_obey_the_daemon_and_stay_out_of_the_next_tutorial() -> Resu
     processes.start("vote", flip("--config cluster.json --id vote"))?;
     until_healthy();
 
-    assert!(!print("check --config cluster.json --id vote").contains("warning"));
+    let checked = print("check --config cluster.json --id vote");
+    assert!(checked.contains("warning: no key") && checked.contains(" 1 warning"), "{checked}");
     run("why north");
     run("item add tenants west");
     until_printed(&processes, &[("app1", "serving west (free)")])?;

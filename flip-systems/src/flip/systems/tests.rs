@@ -260,26 +260,24 @@ async fn items_keep_their_instance_while_others_are_added_and_removed() {
     after.systems.swap(0, 1);
     assert!(systems.adopt(&registry, &after).is_empty());
     assert_eq!(calls.take(), [] as [&str; 0]);
-    on_runtime(async {
-        for item in 0..3 {
-            systems.run(call(1, item, HookAction::Alive)).await.unwrap();
-        }
-        assert_eq!(calls.take(), ["alive a of 0", "alive x of 2", "alive b of 0"]);
-        assert!(
-            systems
-                .run(call(1, 3, HookAction::Alive))
-                .await
-                .unwrap_err()
-                .contains("item 3 of system 1 does not exist")
-        );
-        let reporter = drift.lock().unwrap().clone().unwrap();
-        reporter.put(at(0, 1), false);
-        assert_eq!(systems.drift().await, (at(1, 2), false), "b stands there now");
-        reporter.report(at(2, 0), SystemReport::Usable(None));
-        assert_eq!(systems.next_report().await.0, at(1, 1));
-        let here = systems.observe().await.unwrap();
-        assert_eq!(here.iter().filter(|(_, here)| *here).count(), 3);
-    });
+    for item in 0..3 {
+        systems.run(call(1, item, HookAction::Alive)).await.unwrap();
+    }
+    assert_eq!(calls.take(), ["alive a of 0", "alive x of 2", "alive b of 0"]);
+    assert!(
+        systems
+            .run(call(1, 3, HookAction::Alive))
+            .await
+            .unwrap_err()
+            .contains("item 3 of system 1 does not exist")
+    );
+    let reporter = drift.lock().unwrap().clone().unwrap();
+    reporter.put(at(0, 1), false);
+    assert_eq!(systems.drift().await, (at(1, 2), false), "b stands there now");
+    reporter.report(at(2, 0), SystemReport::Usable(None));
+    assert_eq!(systems.next_report().await.0, at(1, 1));
+    let here = systems.observe().await.unwrap();
+    assert_eq!(here.iter().filter(|(_, here)| *here).count(), 3);
     systems.heard(0, 9, b"");
     assert_eq!(calls.take(), ["0 received 9 from 0", "2 received 9 from 0"]);
 
@@ -289,11 +287,9 @@ async fn items_keep_their_instance_while_others_are_added_and_removed() {
     last.systems[1].items.edit(0).own = Some(serde_json::Map::from_iter([("port".to_owned(), 1.into())]));
     assert!(systems.adopt(&registry, &last).is_empty());
     assert_eq!(calls.take(), ["forget b of 0", "forget x of 2", "2 ends"]);
-    on_runtime(async {
-        for item in 0..2 {
-            systems.run(call(1, item, HookAction::Down)).await.unwrap();
-        }
-    });
+    for item in 0..2 {
+        systems.run(call(1, item, HookAction::Down)).await.unwrap();
+    }
     assert_eq!(calls.take(), ["down b of 3", "down a of 0"]);
     let reporter = drift.lock().unwrap().clone().unwrap();
     reporter.report(at(0, 1), SystemReport::Usable(None));
@@ -311,12 +307,10 @@ async fn items_keep_their_instance_while_others_are_added_and_removed() {
     let unusable = SystemReport::Usable(Some(errors[0].1.to_string()));
     let reports: Vec<_> = std::iter::from_fn(|| systems.try_next_report()).collect();
     assert_eq!(reports, [(at(2, 0), unusable.clone()), (at(2, 1), unusable)]);
-    on_runtime(async {
-        systems.run(call(2, 0, HookAction::Down)).await.unwrap();
-        let error = systems.run(call(2, 0, HookAction::Alive)).await.unwrap_err();
-        assert!(error.contains("unknown handler \"nobody\""), "{error}");
-        systems.run(call(1, 1, HookAction::Down)).await.unwrap();
-    });
+    systems.run(call(2, 0, HookAction::Down)).await.unwrap();
+    let error = systems.run(call(2, 0, HookAction::Alive)).await.unwrap_err();
+    assert!(error.contains("unknown handler \"nobody\""), "{error}");
+    systems.run(call(1, 1, HookAction::Down)).await.unwrap();
     assert_eq!(calls.take(), ["down a of 0"]);
     // A system that was removed ends.
     let mut none = last;

@@ -274,7 +274,7 @@ async fn items_keep_their_instance_while_others_are_added_and_removed() {
     let reporter = drift.lock().unwrap().clone().unwrap();
     reporter.put(at(0, 1), false);
     assert_eq!(systems.drift().await, (at(1, 2), false), "b stands there now");
-    reporter.report(at(2, 0), SystemReport::Usable(None));
+    reporter.report(at(2, 2), SystemReport::Usable(None));
     assert_eq!(systems.next_report().await.0, at(1, 1));
     let here = systems.observe().await.unwrap();
     assert_eq!(here.iter().filter(|(_, here)| *here).count(), 3);

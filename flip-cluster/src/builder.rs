@@ -52,7 +52,8 @@ impl Cluster {
     /// this host. The [state dir](Builder::state_dir) is the daemon's by default.
     ///
     /// `seeds`, `profile`, `forget_after` and `priority` override the file. So do `bind`, `expect`
-    /// and `votes` in a file for joining. `advertise`, `also_accept` and `recover_after` are refused.
+    /// and `votes` in a file for joining. `advertise`, `also_accept` and `recover_after` are
+    /// refused.
     #[cfg(feature = "file")]
     pub fn from_file(path: impl AsRef<std::path::Path>) -> Builder {
         Builder(Settings { file: Some(path.as_ref().to_owned()), ..Builder::default_settings() })
@@ -174,7 +175,8 @@ impl Builder {
 
     /// Sets this member's priority, as the key of a server does: a lower number comes first, and
     /// members without one come last. Where a system's items cannot be spread evenly, the first
-    /// members get one more. So a [singleton](Cluster::singleton) moves to the first one that is up.
+    /// members get one more. So a [singleton](Cluster::singleton) moves to the first one that is
+    /// up.
     pub const fn priority(mut self, priority: u32) -> Self {
         self.0.priority = Some(priority);
         self
@@ -223,9 +225,10 @@ impl Builder {
 
     /// Stores the member's state in a folder below `dir`, named after its [id](Self::id). Then the
     /// cluster and its items survive a restart of all members at once. By default nothing is
-    /// stored, except with `Cluster::from_file`. That uses the daemon's state dir: `$STATE_DIRECTORY`
-    /// under systemd, /var/lib/flip for root, and else ~/.local/state/flip. If a server of another
-    /// cluster has the same id there, the folder's name gets a number, as in `app1~2`.
+    /// stored, except with `Cluster::from_file`. That uses the daemon's state dir:
+    /// `$STATE_DIRECTORY` under systemd, /var/lib/flip for root, and else ~/.local/state/flip. If a
+    /// server of another cluster has the same id there, the folder's name gets a number, as in
+    /// `app1~2`.
     ///
     /// A member without an `id` keeps its first one at a new address, if `dir` has no other
     /// member's folder.

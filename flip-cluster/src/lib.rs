@@ -46,8 +46,8 @@
 //! }
 //! ```
 //!
-//! The items go to the servers by the file's priorities, as those of a script do. The features `ip`,
-//! `lua` and `checks` run the file's addresses, scripts and health checks in the same node.
+//! The items go to the servers by the file's priorities, as those of a script do. The features
+//! `ip`, `lua` and `checks` run the file's addresses, scripts and health checks in the same node.
 //! `docs/embedding.md` in the repository has such files.
 //!
 //! ## Members

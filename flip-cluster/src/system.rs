@@ -224,8 +224,8 @@ impl<T: Item> System<T> {
     /// voters has the item, also if it was there before.
     ///
     /// # Errors
-    /// If the system comes neither from [`spread`](crate::Cluster::spread) nor from a config file, the
-    /// item is not valid, or no majority answers.
+    /// If the system comes neither from [`spread`](crate::Cluster::spread) nor from a config file,
+    /// the item is not valid, or no majority answers.
     pub async fn add(&self, item: T) -> Result<(), Error> {
         let items = item_names(&self.name, [item])?;
         let declaration = Declaration {

@@ -22,8 +22,8 @@ const MAX_HANDLER_LIMIT: Duration = Duration::from_secs(24 * 60 * 60);
 /// The warm-up of [`SystemBuilder::serve`], unless the program sets one.
 const DEFAULT_LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The settings of a system, from [`Cluster::system`]. If a config file or an operator has defined the
-/// system, it has the items of that definition. Otherwise, without [`shards`](Self::shards) or
+/// The settings of a system, from [`Cluster::system`]. If a config file or an operator has defined
+/// the system, it has the items of that definition. Otherwise, without [`shards`](Self::shards) or
 /// [`items`](Self::items), it is a [singleton](Cluster::singleton).
 ///
 /// The times apply to this process alone, so a rolling update can change them.
@@ -102,8 +102,9 @@ impl SystemBuilder<String> {
 
 impl<T: Item> SystemBuilder<T> {
     /// Runs each item on all members of the system, as `"type": "replicate"` does in a config file.
-    /// Such an item stays during a partition, and its [token](Lease::token) is 0. So that no handler
-    /// fences with that token by mistake, a handler for a replicated system of the file needs this too.
+    /// Such an item stays during a partition, and its [token](Lease::token) is 0. So that no
+    /// handler fences with that token by mistake, a handler for a replicated system of the file
+    /// needs this too.
     pub const fn replicated(mut self) -> Self {
         self.is_replicated = true;
         self
@@ -181,12 +182,12 @@ impl<T: Item> SystemBuilder<T> {
         self.declare(Some(erase_types(handler))).await
     }
 
-    /// Like [`run`](Self::run), with the two hooks of an item: `load` is its `alive`, and `save` its
-    /// `down`. The [`Router`] leads each request to the item's state in memory.
+    /// Like [`run`](Self::run), with the two hooks of an item: `load` is its `alive`, and `save`
+    /// its `down`. The [`Router`] leads each request to the item's state in memory.
     ///
-    /// `load` makes that state, within the [`warm_up`](Self::warm_up). That counts from the start of
-    /// the load, and is by default the system's `timeout` in the config file, or a minute.
-    /// Loads wait for each other while the process is short of processor time, or above
+    /// `load` makes that state, within the [`warm_up`](Self::warm_up). That counts from the start
+    /// of the load, and is by default the system's `timeout` in the config file, or a minute. Loads
+    /// wait for each other while the process is short of processor time, or above
     /// [`max_loads`](Self::max_loads).
     ///
     /// When the item has to move, `save` gets the state after the last request has dropped it. If

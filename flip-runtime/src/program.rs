@@ -1,5 +1,5 @@
-//! What each program needs that embeds a node, by flip-cluster or by flip-systems: a thread for the
-//! node, a log of its start, and calls of the program's code that survive a panic.
+//! The parts that flip-cluster and flip-systems share to embed a node: a thread for the node, a log
+//! of its start, and calls of the program's code that survive a panic.
 
 use std::any::Any;
 use std::convert::Infallible;

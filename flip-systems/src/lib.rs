@@ -4,10 +4,10 @@
 //!
 //! # The level below flip-cluster
 //!
-//! **To embed flip in your program, use the crate `flip-cluster`.** Its `Cluster::from_file` has the
-//! daemon's config file, addresses, scripts and checks, and its handlers are plain `async fn`s. This
-//! crate is for a new kind of resource, which outlives the process as an address does: a mount, a
-//! route, an entry in a load balancer.
+//! **To embed flip in your program, use the crate `flip-cluster`.** Its `Cluster::from_file` has
+//! the daemon's config file, addresses, scripts and checks, and its handlers are plain `async fn`s.
+//! This crate is for a new kind of resource, which outlives the process as an address does: a
+//! mount, a route, an entry in a load balancer.
 //!
 //! Implement how such an item is started, stopped and found ([`System`]), give that a name that the
 //! config can use, and run a node in each of your processes:
@@ -72,7 +72,8 @@
 //!
 //! # Contents
 //!
-//! - [`Flip`] runs a node; [`flip::Builder`] has its settings; [`Handle`] queries, controls and stops it.
+//! - [`Flip`] runs a node; [`flip::Builder`] has its settings; [`Handle`] queries, controls and
+//!   stops it.
 //! - [`Registry`] has the systems that a config may name; [`System`] is the trait of one.
 //!   [`Registry::register_tasks`] runs a future for each item instead.
 //! - [`config`] and [`status`] have the types of flip-core that these name, so that a program needs

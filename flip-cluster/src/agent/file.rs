@@ -1,6 +1,6 @@
-//! Starts a member from the daemon's config file. flip-systems reads the file, and assembles the node
-//! as for any of its programs. The agent then owns that node's `EventLoop`, which serves the file's
-//! addresses, scripts and checks.
+//! Starts a member from the daemon's config file. flip-systems reads the file, and assembles the
+//! node as for any of its programs. The agent then owns that node's `EventLoop`, which serves the
+//! file's addresses, scripts and checks.
 
 use std::path::Path;
 

@@ -28,7 +28,7 @@ pub(super) async fn run(mut agent: Agent, settings: Settings) -> Result<(), Erro
     let mut leave = agent.leave.clone();
     let mut driver = tokio::select! {
         biased;
-        // Whatever the start needs is freed with this box.
+        // The memory of the start is freed with this box.
         driver = Box::pin(start(&mut agent, &settings)) => driver?,
         _ = leave.changed() => return Ok(()),
     };

@@ -2,8 +2,8 @@
 //!
 //! A member runs the same node as the daemon. So its settings are written as the text of a config
 //! file, and loaded by the daemon's parser, with the secret in the place of a key file. If there is
-//! no cluster yet, `expect` seeds bootstrap a new one. `file.rs` has the other way in, by a file that
-//! an operator has written.
+//! no cluster yet, `expect` seeds bootstrap a new one. `file.rs` has the other way in, by a file
+//! that an operator has written.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

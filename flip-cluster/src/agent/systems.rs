@@ -150,8 +150,8 @@ impl DeclaredSystem {
         Arc::clone(&self.common_settings)
     }
 
-    /// Returns why the handler cannot serve the cluster's `system`, which may have changed since the
-    /// declaration.
+    /// Returns why the handler cannot serve the cluster's `system`, which may have changed since
+    /// the declaration.
     pub(super) fn conflict(&self, system: &System) -> Option<String> {
         let of_kind = handler_conflict(system, self.is_replicated).map(|conflict| conflict.to_string());
         of_kind.or_else(|| self.shard_count_conflict(system))

@@ -38,7 +38,8 @@ impl TestLease {
         Self::with_config(item, token, "{}")
     }
 
-    /// Like [`new`](Self::new), with the settings for [`Lease::config`] as the text of a JSON object.
+    /// Like [`new`](Self::new), with the settings for [`Lease::config`] as the text of a JSON
+    /// object.
     ///
     /// # Panics
     /// If the text is no such object.

@@ -1,6 +1,6 @@
 //! Validates the handlers of a system. `alive` and `down` must be of one kind: a built-in pair such
-//! as `ip_up` and `ip_down`, Lua scripts, or paths of programs. `"alive": "native"` needs no `down`:
-//! both hooks are in a program that embeds flip-cluster.
+//! as `ip_up` and `ip_down`, Lua scripts, or paths of programs. `"alive": "native"` needs no
+//! `down`: both hooks are in a program that embeds flip-cluster.
 //!
 //! A system that omits these keys gets the handlers `<name>_up` and `<name>_down`, so a system
 //! named `ip` needs neither key. While the config is loaded, `resolve` calls `check` for each

@@ -3,7 +3,8 @@
 //! 1. `Flip::node` or one of its siblings (`constructors.rs`) creates the `Builder`.
 //! 2. `lifecycle.rs` gets the server into its cluster, and restores its state. The daemon does that
 //!    by itself, because it drops its privileges in between, and passes the result (`restored`).
-//! 3. `Builder::assemble` binds the ports, opens the systems, and returns a node that is ready to run.
+//! 3. `Builder::assemble` binds the ports, opens the systems, and returns a node that is ready to
+//!    run.
 //!
 //! `Builder::start` takes steps 2 and 3 on a thread of their own, on which the node then runs.
 
@@ -133,8 +134,8 @@ impl Builder {
     }
 
     /// Stores the node's state in a folder below `dir`, named after its id, as the daemon's
-    /// `--state-dir` does. Then added items, drains and the votes survive a restart of all nodes. By
-    /// default, nothing is stored.
+    /// `--state-dir` does. Then added items, drains and the votes survive a restart of all nodes.
+    /// By default, nothing is stored.
     #[must_use]
     pub fn state_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.start.state = StateLocation::Below(dir.into());
@@ -142,8 +143,8 @@ impl Builder {
     }
 
     /// Starts from a catalog that the program has stored by itself, with the part of this server's
-    /// file that concerns it alone. It fills a [state dir](Self::state_dir) that has no catalog yet,
-    /// and is ignored from then on.
+    /// file that concerns it alone. It fills a [state dir](Self::state_dir) that has no catalog
+    /// yet, and is ignored from then on.
     #[must_use]
     pub fn catalog(mut self, catalog: Catalog, local: LocalSettings) -> Self {
         self.start.catalog = Some((catalog, local));
@@ -225,8 +226,8 @@ impl Builder {
         Ok(node)
     }
 
-    /// Gets the server into its cluster, opens its systems, and returns a node that is ready to run.
-    /// The node has a thread of its own, and runs the program's hooks on the caller's runtime.
+    /// Gets the server into its cluster, opens its systems, and returns a node that is ready to
+    /// run. The node has a thread of its own, and runs the program's hooks on the caller's runtime.
     ///
     /// With a file for joining, it waits until the seeds have admitted the server, and logs why.
     ///

@@ -69,7 +69,8 @@ pub fn log_warnings(warnings: &[ConfigProblem]) {
 
 impl Flip {
     /// Starts building a node from a config that was loaded elsewhere. The cluster then keeps that
-    /// config and its voters, and has no fencing tokens. All of its nodes have to be built like this.
+    /// config and its voters, and has no fencing tokens. All of its nodes have to be built like
+    /// this.
     #[must_use]
     pub fn builder(config: Arc<Config>) -> Builder {
         Builder::new(config, ConfigOrigin::Loaded)
@@ -90,9 +91,9 @@ impl Flip {
     }
 
     /// Starts building a node from the file of a config. Like the daemon's, it may name a key file
-    /// and scripts, and also the systems of `registry` in addition to those that are built in. `id` is this
-    /// server's id; without it the config's `id` counts, or else the name of the host. Warnings
-    /// about the config are returned as well.
+    /// and scripts, and also the systems of `registry` in addition to those that are built in. `id`
+    /// is this server's id; without it the config's `id` counts, or else the name of the host.
+    /// Warnings about the config are returned as well.
     ///
     /// # Errors
     /// [`Error::File`] and [`Error::Config`]. That includes a key which only the daemon reads, such

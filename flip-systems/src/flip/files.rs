@@ -5,8 +5,8 @@
 //! paths, so that `flip reload` can read them again ([`ConfigFiles::reread`]).
 //!
 //! A config either lists all `servers`, or is a *join config*. That describes only this server and
-//! where to find the cluster; the rest comes from the catalog. A *registered* handler is one that the
-//! embedding program has registered in Rust, so its name in a config is not that of a script.
+//! where to find the cluster; the rest comes from the catalog. A *registered* handler is one that
+//! the embedding program has registered in Rust, so its name in a config is not that of a script.
 
 mod joining;
 mod load;

@@ -1,9 +1,9 @@
-//! A node in your own program: a [`Builder`] starts it, [`Flip`] runs it, and [`Handle`] queries and
-//! controls it.
+//! A node in your own program: a [`Builder`] starts it, [`Flip`] runs it, and [`Handle`] queries
+//! and controls it.
 //!
-//! The node decides which items belong on this server. It has a thread of its own, so a program that
-//! blocks its runtime or its log keeps its leases. It logs through `tracing`, handles no signals, and
-//! writes no file unless it has a [state dir](Builder::state_dir).
+//! The node decides which items belong on this server. It has a thread of its own, so a program
+//! that blocks its runtime or its log keeps its leases. It logs through `tracing`, handles no
+//! signals, and writes no file unless it has a [state dir](Builder::state_dir).
 
 mod builder;
 pub(crate) mod constructors;

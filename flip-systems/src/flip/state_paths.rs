@@ -1,5 +1,5 @@
-//! Finds the state dir, and the folder of one server in it. The daemon and `Cluster::from_file` have
-//! the same default, so that one can take the place of the other.
+//! Finds the state dir, and the folder of one server in it. The daemon and `Cluster::from_file`
+//! have the same default, so that one can take the place of the other.
 
 use std::env::split_paths;
 use std::ffi::OsString;

@@ -7,8 +7,9 @@ tokio::task_local!(static TOKEN: Option<u64>);
 /// and let the receiver refuse a lower one than it has seen.
 ///
 /// Returns `None` unless the item is `"isolated": "drop"`, and in a node of
-/// [`Flip::builder`](crate::Flip::builder) without a catalog. Call it in a [`System`](super::System)'s hook, its future, or a task's
-/// future, and pass it on to what they spawn: other tokio tasks get `None`.
+/// [`Flip::builder`](crate::Flip::builder) without a catalog. Call it in a
+/// [`System`](super::System)'s hook, its future, or a task's future, and pass it on to what they
+/// spawn: other tokio tasks get `None`.
 #[must_use]
 pub fn fencing_token() -> Option<u64> {
     TOKEN.try_with(|token| *token).ok().flatten()

@@ -125,8 +125,8 @@ async fn run_generation(federation: &FederationHandle, cluster_node: &Handle) ->
     let (request_sender, mut requests) = mpsc::unbounded_channel();
     let store = Arc::new(SiteStore::new(cluster_node.clone(), stored.clone()));
 
-    // `SiteNodeHooks` saves the changes of the state in `store`, and passes on the requests of other
-    // nodes.
+    // `SiteNodeHooks` saves the changes of the state in `store`, and passes on the requests of
+    // other nodes.
     let config = Arc::new(config);
     let protocol = Protocol::Agreement { catalog, local, voter_state: stored.voter_state() };
     let setup = site_node_setup(Arc::clone(&config), protocol, &stored)?;

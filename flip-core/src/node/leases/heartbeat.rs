@@ -3,9 +3,10 @@
 //!
 //! - In one with more than nine servers, SWIM probes members at random, and now and then a death
 //!   would go unnoticed for seconds.
-//! - In a cluster of programs, where all sharded items have leases, the renewals are the *heartbeat*.
-//!   No verdict could move a holder's items before its lease has ended. So two holders ping each
-//!   other only once in a lease, and a voter's ballot waits until its promises are nearly over.
+//! - In a cluster of programs, where all sharded items have leases, the renewals are the
+//!   *heartbeat*. No verdict could move a holder's items before its lease has ended. So two holders
+//!   ping each other only once in a lease, and a voter's ballot waits until its promises are nearly
+//!   over.
 //!
 //! ```text
 //!  last renewal   next round   the round after it   a case opens   ballot   promises end

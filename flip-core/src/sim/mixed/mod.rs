@@ -1,5 +1,5 @@
-//! Runs daemons and programs with one config file: native systems with and without leases, replicated
-//! ones, addresses and hooks.
+//! Runs daemons and programs with one config file: native systems with and without leases,
+//! replicated ones, addresses and hooks.
 //!
 //! Some rules ask whether programs serve *all* systems. So a system of addresses comes and goes
 //! while the cluster runs. Each round has a few faults and edits, then a rest, and then one death,

@@ -42,8 +42,8 @@ pub fn bind_while_waiting(addr: SocketAddr) -> Result<HostSockets, String> {
 pub struct NewClusterFault {
     /// One line for the operator.
     pub why: String,
-    /// How long to ask the others for that cluster. A server that has lost its state dir cannot tell
-    /// whether it runs.
+    /// How long to ask the others for that cluster. A server that has lost its state dir cannot
+    /// tell whether it runs.
     pub search_timeout: Duration,
 }
 

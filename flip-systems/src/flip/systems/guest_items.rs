@@ -1,8 +1,8 @@
 //! Gives each item of a program's system a position that no other item of that system ever has.
 //!
-//! A hook gets only a position, and a program may share its state between the instances of a system.
-//! So each new instance gets the list of all items that this node has known, with the new ones at
-//! its end. It serves only those that no earlier instance does.
+//! A hook gets only a position, and a program may share its state between the instances of a
+//! system. So each new instance gets the list of all items that this node has known, with the new
+//! ones at its end. It serves only those that no earlier instance does.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! The program of the README, with a daemon as its arbiter. Its ports are fixed, so it needs a network
-//! of its own.
+//! The program of the README, with a daemon as its arbiter. Its ports are fixed, so it needs a
+//! network of its own.
 
 use std::time::Duration;
 

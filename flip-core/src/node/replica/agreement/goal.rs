@@ -55,8 +55,8 @@ impl ReplicaManager {
             add_fallback_spares(&mut goal, config, replica.agreement.agreed_voters.as_ref());
         }
 
-        // Only a cluster whose systems were all declared by programs adapts its number of voters. One
-        // with an operator's systems keeps that number, also if such programs join it.
+        // Only a cluster whose systems were all declared by programs adapts its number of voters.
+        // One with an operator's systems keeps that number, also if such programs join it.
         let has_only_programs = if config.systems.is_empty() {
             self.library_settings().is_some()
         } else {

@@ -295,6 +295,16 @@ mod tests {
     }
 
     #[test]
+    fn a_seed_that_only_votes_gets_no_warning() {
+        let key = "1".repeat(64);
+        let file = format!(
+            r#"{{"id": "c", "key": "{key}", "bind": "10.0.0.3", "bootstrap_expect": 3, "systems": [],
+                "cluster": {{"system": {{"tenants": {{"alive": "native", "data": ["north"]}}}}}}}}"#
+        );
+        assert_eq!(text(&file).expect("valid").warnings, []);
+    }
+
+    #[test]
     fn invalid_files_are_reported() {
         for (wrong, expected) in [
             ("", "expected an object with the key `bind`"),

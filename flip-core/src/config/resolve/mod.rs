@@ -85,6 +85,10 @@ pub(super) fn resolve(
     scripts::check_lua(&parsed.local.lua, overrides.scripts, problems);
     scripts::check_uses(&parsed.script_uses, overrides.scripts, problems);
     warnings::warn(parsed, voters.len(), quorum, problems);
+    // A file for joining does not tell in which systems the other servers take part.
+    if root.child("servers").is_some() {
+        warnings::warn_unused_systems(parsed, problems);
+    }
 
     if problems.has_errors() {
         return None;

@@ -16,7 +16,7 @@ use crate::base::sorted_map::SortedMap;
 /// Largest number of servers for `turbo`: up to it, all servers ping each other.
 pub(super) const MAX_TURBO_SERVERS: usize = 9;
 
-/// Reports all warnings of this module. `quorum` is none if it is invalid.
+/// Reports the warnings about the cluster as a whole. `quorum` is none if it is invalid.
 pub(super) fn warn(parsed: &ParsedConfig, voters: usize, quorum: Option<usize>, problems: &mut Problems) {
     if let Some(quorum) = quorum {
         quorum::warn(parsed, voters, quorum, problems);
@@ -24,7 +24,7 @@ pub(super) fn warn(parsed: &ParsedConfig, voters: usize, quorum: Option<usize>, 
     warn_duplicate_addresses(parsed, problems);
     warn_unreachable_servers(parsed, problems);
     warn_partial_networks(parsed, problems);
-    warn_unused(parsed, problems);
+    warn_unused_settings(parsed, problems);
     federation::warn_if_no_item_has_site_address(parsed, problems);
     warn_large_turbo(parsed, problems);
 }
@@ -123,7 +123,7 @@ fn warn_unreachable_servers(parsed: &ParsedConfig, problems: &mut Problems) {
     }
 }
 
-fn warn_unused(parsed: &ParsedConfig, problems: &mut Problems) {
+pub(super) fn warn_unused_systems(parsed: &ParsedConfig, problems: &mut Problems) {
     for system in &parsed.cluster.systems {
         if !parsed.servers.iter().any(|server| takes_part(server, system)) {
             let name = &system.name;
@@ -132,7 +132,9 @@ fn warn_unused(parsed: &ParsedConfig, problems: &mut Problems) {
             problems.warning(&system.name.at, message, help);
         }
     }
+}
 
+fn warn_unused_settings(parsed: &ParsedConfig, problems: &mut Problems) {
     for server in parsed.servers.iter().filter(|server| server.member.systems.is_empty()) {
         if let Some(setting) = server.config.first() {
             let id = &server.id;
